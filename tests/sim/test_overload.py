@@ -40,9 +40,11 @@ async def test_refusals_reach_the_autoscaler(screens: bool) -> None:
         for _ in range(15):
             await asyncio.sleep(1)
             metrics = world.fleet.metrics()
-    demand = DemandTracker(PoolScalingSettings(POOL), now_s=0).add(0, metrics, startup_s=0)
+    tracker = DemandTracker(PoolScalingSettings(POOL), now_s=0)
+    demand = tracker.add(0, metrics, startup_s=0, slots_for=lambda tasks: tasks)
     assert metrics["queue_depth"] < 5
     assert demand.current / metrics["busy_slots"] == pytest.approx(5, rel=0.3)
+    assert metrics["request_rate"] / metrics["attempt_rate"] == pytest.approx(5, rel=0.3)
 
 
 @pytest.mark.parametrize(("priority", "p99_s"), [("P5", 1.0), ("P2", 2.0)])

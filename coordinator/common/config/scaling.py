@@ -65,8 +65,8 @@ class PoolScalingSettings:
 
     name: Annotated[str, TableName()] = ""
     policy: Literal["tracking", "rules"] = "tracking"
-    """"tracking" sizes the pool to stay near target_percent. Most built-in rules then apply only until utilization is
-    measured. "rules" uses only thresholds."""
+    """"tracking" sizes the pool to stay near target_percent. Most built-in rules then apply only while utilization is
+    below half of that. "rules" uses only thresholds."""
     instances_min: Annotated[int, Range(0, 100_000), Compare("at most", "instances_max")] = 1
     """Smallest size. With 0, an idle pool stops completely and the next task starts it again."""
     instances_max: Annotated[int, Range(1, 100_000)] = 100

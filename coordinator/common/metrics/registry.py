@@ -37,6 +37,12 @@ class Subject(NamedTuple):
 
 CLUSTER = Subject("cluster")
 
+RATE_WINDOW_S = 10.0
+"""The window of request_rate, refusal_rate and attempt_rate.
+
+It is shorter than the window of other events, so that the autoscaler sees a burst early.
+"""
+
 
 class Metric(NamedTuple):
     """The definition of a metric."""
@@ -142,6 +148,7 @@ METRICS: dict[str, Metric] = {
         ("tasks_delayed", "", "sum", "Tasks that wait for their due time, a retry or a rate limit."),
         ("request_rate", "/s", "sum", "Accepted tasks, and those that were refused for lack of capacity."),
         ("refusal_rate", "/s", "sum", "Turns refused because of overload. A user's retries count once in 5 s."),
+        ("attempt_rate", "/s", "sum", "Attempts that have ended, whatever their outcome."),
         ("tasks_completed", "/min", "sum", "Successful tasks."),
         ("error_rate", "%", "mean", "Attempts that failed, timed out or were lost, and tasks that expired waiting."),
         ("wait_time", "ms", "mean", "Time from when a task was due to the start of its handler."),

@@ -12,6 +12,7 @@ from msgspec import Struct
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptResult
 from coordinator.api.v1.task_pb2 import ClassStats, Task
+from coordinator.common.metrics.registry import RATE_WINDOW_S
 from coordinator.features.monitoring.samples import ActiveUsers, EventWindow
 from coordinator.features.tasks.model import CLASSES, RETRIED_OUTCOMES, Priority
 from worker_agent.tasks.dispatcher.context import Observer
@@ -20,11 +21,7 @@ from worker_agent.tasks.dispatcher.instances import Claim
 from worker_agent.tasks.dispatcher.progress import ProgressMeter
 from worker_agent.tasks.dispatcher.symptoms import SymptomMeter
 
-ARRIVAL_WINDOW_S = 10.0
-"""The window, in seconds, over which the request rate and the refusal rate are measured.
-
-It is shorter than the window of other events, so that the autoscaler sees a burst early.
-"""
+_RATES = frozenset({"request_rate", "refusal_rate", "attempt_rate"})
 PLAUSIBLE_DELAY_S_MAX = 1e10
 """The upper bound, in seconds, on a `RetryAfter` delay that is excluded from a task's latency.
 
@@ -46,7 +43,7 @@ class LoadMeter:
     def __init__(self, observer: Observer, now_s: float) -> None:
         self.totals = {priority: ClassStats(priority=priority) for priority in CLASSES}
         """The counters of each class, since the worker started."""
-        self.arrivals = EventWindow[EventKey](now_s, ARRIVAL_WINDOW_S)
+        self.rates = EventWindow[EventKey](now_s, RATE_WINDOW_S)
         self.events = EventWindow[EventKey](now_s)
         self.symptoms = SymptomMeter(now_s)
         self.progress = ProgressMeter()
@@ -57,7 +54,7 @@ class LoadMeter:
 
     def observe(self, metric: str, entry: QueueEntry, value: float) -> None:
         """Record one value of a metric under a task's class and stage, and count the task's user as active."""
-        window = self.arrivals if metric in ("request_rate", "refusal_rate") else self.events
+        window = self.rates if metric in _RATES else self.events
         window.add(EventKey(metric, entry.priority, entry.stage), value)
         self._new_users.add(entry.user)
         self._observer(metric, entry, value)
@@ -116,6 +113,8 @@ class LoadMeter:
         has_succeeded = result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
         has_failed = result.outcome in RETRIED_OUTCOMES
         is_rejected = result.outcome == task_pb2.ATTEMPT_OUTCOME_REJECTED
+        if not entry.is_resident:
+            self.observe("attempt_rate", entry, 1)
         # Other outcomes, such as a suspension or a cancellation, say nothing about the handler.
         if has_succeeded or has_failed or is_rejected:
             self.observe("error_rate", entry, 0 if has_succeeded else 100)

@@ -33,6 +33,7 @@ _ZERO_WHEN_IDLE = (
     "tasks_delayed",
     "request_rate",
     "refusal_rate",
+    "attempt_rate",
     "tasks_completed",
     "oldest_wait_time",
 )
@@ -228,7 +229,7 @@ def _add_lanes(samples: _Samples, pool: Pool, *, now_s: float, now_ms: int) -> l
 
 
 def _add_events(samples: _Samples, pool: Pool, now_s: float) -> None:
-    for window in (pool.meter.arrivals, pool.meter.events):
+    for window in (pool.meter.rates, pool.meter.events):
         for key, total, count, elapsed_s in window.read(now_s):
             samples.active_classes.add(key.priority)
             for sample in samples.concerning(key.priority, key.stage):

@@ -25,7 +25,6 @@ class Limit(enum.StrEnum):
     DEMAND = "demand"
     RESIDENTS = "memory of residents"
     CPU = "CPU load"
-    UTILIZATION = "utilization"
     MACHINE = "busy machine"
     SHARD_WORKER = "busy shard worker"
     FORECAST = "forecast"

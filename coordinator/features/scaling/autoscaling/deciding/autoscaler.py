@@ -8,8 +8,8 @@ Each round, the first step that applies decides:
 4. Of the rules that ask for more instances, the largest wins. A rule whose last instances did not help is held.
 5. Of those that ask for fewer, the largest step wins. Demand, residents, CPU and the forecast can veto it.
 
-A pool is *elastic* if the app does not set its slots per instance. There, an instance counts for as many slots as
-capacity.py has measured, and obstacles.py can veto step 4.
+A pool is *elastic* if the app does not set its slots per instance. There, the demand is the instances that the load
+fills (load.py), and obstacles.py can veto step 4.
 
 Cooldowns are in the replicated `PoolScale`. Averages and rule timers are local and restart after a failover or a gap in
 the data, so a decrease always rests on a full period of observation.
@@ -144,7 +144,10 @@ class Autoscaler:
         """Update the averages and rule timers. Return None if demand is unknown."""
         if "busy_slots" not in seen.metrics or "queue_depth" not in seen.metrics:
             return None
-        if seen.now_s - self._sampled_s > GAP_S_MAX:
+        was_elastic = self._sizer.is_elastic
+        self._sizer.observe(seen)
+        has_new_unit = self._sizer.is_elastic != was_elastic
+        if has_new_unit or seen.now_s - self._sampled_s > GAP_S_MAX:
             self._tracker = DemandTracker(self._settings, seen.now_s)
             self._rules.restart()
         self._sampled_s = seen.now_s
@@ -152,15 +155,16 @@ class Autoscaler:
         self.obstacle = None
         if seen.metrics.get("elastic_instances"):
             self.obstacle = self._obstacles.add(seen.now_s, seen.metrics, seen.around)
-        self._sizer.observe(seen)
-        demand = self._tracker.add(seen.now_s, seen.metrics, seen.fleet.startup_s)
+        demand = self._tracker.add(
+            seen.now_s, seen.metrics, startup_s=seen.fleet.startup_s, slots_for=self._sizer.slots_for
+        )
 
         is_above_target = self._sizer.instances_for(demand.stable) > seen.fleet.ready
         self._rules.observe(
             seen,
             # An indirect rule must not add the instances that target tracking has found useless.
             is_above_target=is_above_target and not self._trials.is_tracking_in_doubt,
-            is_utilization_measured=self._sizer.capacity.has_enough_tasks,
+            is_utilization_measured=self._sizer.is_utilization_measured,
         )
         self._trials.observe(seen, self._rules.true_scale_out_rules())
         return demand
@@ -220,7 +224,7 @@ class Autoscaler:
 
     def _limit_increase(self, pool: Situation, proposal: Proposal) -> _Choice:
         # This comes first, because it also advances the rule's trial.
-        verdict = self._trials.evaluate(proposal.rule, pool.size, pool.demand.higher_mean)
+        verdict = self._trials.evaluate(proposal.rule, pool.size, pool.demand.tasks)
         ceilings = list(proposal.ceilings)
         # Without these instances, some work could not run at all.
         is_essential = proposal.rule in (Cause.ACTIVATION, Cause.RESIDENTS)
@@ -279,8 +283,8 @@ class Autoscaler:
         inputs["ready_instances"] = seen.fleet.ready
         if demand:
             inputs["demand_stddev"] = demand.headroom.stddev
-        if self._sizer.is_measured:
-            inputs["tasks_per_instance"] = self._sizer.slots_each
+        if self._sizer.is_elastic:
+            inputs["tasks_per_instance"] = self._sizer.tasks_each
         if seen.fleet.startup_s:
             inputs["startup_s"] = seen.fleet.startup_s
         if seen.forecast is not None:

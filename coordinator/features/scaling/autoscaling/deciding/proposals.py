@@ -64,10 +64,15 @@ class Situation:
         return self.size * self.sizer.slots_each
 
     @property
+    def forecast_slots(self) -> float:
+        """The demand that the forecast expects; 0 without a forecast."""
+        # A model rarely predicts exactly zero, and a fraction of a task must not keep an idle pool running.
+        return self.sizer.slots_for_forecast(round(self.seen.forecast or 0))
+
+    @property
     def forecast_size(self) -> int:
         """The size that the forecast needs; 0 without a forecast."""
-        # A model rarely predicts exactly zero, and a fraction of a task must not keep an idle pool running.
-        return self.sizer.instances_for(round(self.seen.forecast or 0))
+        return self.sizer.instances_for(self.forecast_slots)
 
     def is_too_small_for(self, slots: float) -> bool:
         """Return whether so many busy slots would exceed the target utilization."""
@@ -83,6 +88,8 @@ def propose_increases(pool: Situation) -> Iterator[Proposal]:
         if pool.seen.metrics["queue_depth"]:
             wanted = pool.sizer.instances_for(pool.demand.current) if pool.settings.is_tracking else 1
             yield Proposal(wanted, Cause.ACTIVATION, "tasks are waiting and the pool is empty")
+    elif pool.sizer.is_elastic:
+        yield from _increase_for_utilization(pool)
     elif pool.settings.is_tracking:
         yield from _increase_for_demand(pool)
 
@@ -100,7 +107,7 @@ def propose_decreases(pool: Situation) -> Iterator[Proposal]:
     demand = pool.demand
     if demand.observed_s >= pool.settings.observation_s:
         if pool.settings.is_tracking:
-            burst_slots = pool.sizer.with_headroom(demand.long_peak, demand.headroom)
+            burst_slots = pool.sizer.with_headroom(demand.long_peak, demand)
             has_surplus = burst_slots * HEADROOM_TOLERANCE <= pool.slots
             if has_surplus and not pool.is_too_small_for(demand.peak * TOLERANCE):
                 yield _track(pool, Cause.TRACKING, label="peak", slots=demand.peak, burst_slots=burst_slots)
@@ -124,14 +131,10 @@ def find_floors(pool: Situation, held_rules: Collection[str]) -> Iterator[Bound]
     yield Bound(round(demand.resident_size_peak), Limit.RESIDENTS)
 
     if needed:  # What instances use without any tasks must not keep them running.
-        capacity = pool.sizer.capacity
-        target_share = pool.settings.target_percent / 100
-        instances_in_use = math.ceil(capacity.instances_used_peak / target_share)
-        yield Bound(instances_in_use, Limit.UTILIZATION)
-        if pool.seen.around.shard_loop_percent >= SHARD_LOOP_BUSY_PERCENT:
+        if pool.sizer.is_elastic and pool.seen.around.shard_loop_percent >= SHARD_LOOP_BUSY_PERCENT:
             # Busy shard workers get few tasks, so they seem to have room for those of a stopped instance.
-            yield Bound(pool.seen.fleet.unmanaged + instances_in_use, Limit.SHARD_WORKER)
-        follows_cpu = _CPU_RULE in pool.rules.conditions and not capacity.has_enough_tasks
+            yield Bound(pool.seen.fleet.unmanaged + needed, Limit.SHARD_WORKER)
+        follows_cpu = _CPU_RULE in pool.rules.conditions and not pool.sizer.is_utilization_measured
         if follows_cpu and _CPU_RULE not in held_rules:
             total_cpu_percent = pool.seen.fleet.ready * pool.seen.metrics.get("cpu_percent", 0)
             yield Bound(math.ceil(total_cpu_percent / CPU_PERCENT_MAX), Limit.CPU)
@@ -153,10 +156,8 @@ def _increase_for_demand(pool: Situation) -> Iterator[Proposal]:
     is_above_target = pool.is_too_small_for(demand.current)
     knows_burst = demand.observed_s >= pool.settings.burst_window_s
     knows_mean = demand.observed_s >= pool.settings.window_s
-    burst_slots = pool.sizer.with_headroom(demand.stable, demand.headroom)
+    burst_slots = pool.sizer.with_headroom(demand.stable, demand)
     lacks_headroom = burst_slots / HEADROOM_TOLERANCE > pool.slots
-    if pool.sizer.is_measured and not is_above_target:
-        lacks_headroom = False  # The end of a peak raises the variance, and must not add instances.
 
     if is_above_target and knows_burst and pool.is_too_small_for(demand.burst / BURST_TOLERANCE):
         # An average lags behind a step, and the cooldown allows no second try. So size for the latest sample.
@@ -167,6 +168,32 @@ def _increase_for_demand(pool: Situation) -> Iterator[Proposal]:
         yield _track(pool, Cause.TRACKING, label="mean", slots=demand.stable, burst_slots=burst_slots)
 
 
+def _increase_for_utilization(pool: Situation) -> Iterator[Proposal]:
+    """Do for an elastic pool what `_increase_for_demand` does, with a demand that is measured and so is less exact."""
+    demand = pool.demand
+    if not pool.is_too_small_for(demand.current):
+        return
+    burst_slots = pool.sizer.with_headroom(demand.stable, demand)
+    # A batch that arrived at once is only a backlog by now, which the latest sample shows before the mean does.
+    recent = min(demand.burst, TOLERANCE * demand.current)
+    # A few seconds of random arrivals are easily a tenth off. Too few instances are corrected after one cooldown, but
+    # too many only after five minutes. So these seconds need only fit into the tolerance.
+    for_recent = _track(pool, Cause.TRACKING, label="current", slots=recent, burst_slots=burst_slots, excess=TOLERANCE)
+    knows_burst = demand.observed_s >= 2 * pool.settings.burst_window_s
+    if knows_burst and pool.is_too_small_for(demand.lasting / BURST_TOLERANCE):
+        yield for_recent._replace(rule=Cause.BURST)
+        return
+
+    # The measurements take ten seconds to show all of a step, and the cooldown allows no second try.
+    is_rising = demand.current > demand.burst and pool.is_too_small_for(demand.current / BURST_TOLERANCE)
+    if is_rising or demand.observed_s < pool.settings.window_s:
+        return
+    lacks_headroom = burst_slots / HEADROOM_TOLERANCE > pool.slots and not demand.has_stalled_tasks
+    if lacks_headroom or pool.is_too_small_for(demand.stable / TOLERANCE):
+        for_mean = _track(pool, Cause.TRACKING, label="mean", slots=demand.stable, burst_slots=burst_slots)
+        yield max(for_mean, for_recent, key=lambda each: each.wanted)
+
+
 def _increase_for_forecast(pool: Situation) -> Iterator[Proposal]:
     wanted = pool.forecast_size
     # The forecast follows busy slots, including those that only wait for a provider.
@@ -175,17 +202,19 @@ def _increase_for_forecast(pool: Situation) -> Iterator[Proposal]:
     recent = pool.scale.decisions_since(pool.seen.wall_ms - FORECAST_HORIZON_S * 1_000)
     was_cut_short = bool(recent) and recent[-1].rule == Cause.PREDICTIVE and recent[-1].limit == Limit.RATE
     if wanted > pool.size * PRESCALE_FACTOR or was_cut_short:
-        reason = pool.sizer.describe("forecast", pool.seen.forecast or 0, pool.size)
+        reason = pool.sizer.describe("forecast", pool.forecast_slots, pool.size)
         yield Proposal(wanted, Cause.PREDICTIVE, reason)
 
 
-def _track(pool: Situation, cause: Cause, *, label: str, slots: float, burst_slots: float) -> Proposal:
-    """Propose a size that runs `slots` at the target utilization, and has at least `burst_slots` in all."""
+def _track(
+    pool: Situation, cause: Cause, *, label: str, slots: float, burst_slots: float, excess: float = 1.0
+) -> Proposal:
+    """Propose a size that runs `slots` at `excess` times the target utilization, and has `burst_slots` in all."""
     reason = pool.sizer.describe(label, slots, pool.size)
-    size_for_target = pool.sizer.instances_for(slots)
+    size_for_target = pool.sizer.instances_for(slots / excess)
     size_for_bursts = math.ceil(burst_slots / pool.sizer.slots_each)
     if size_for_bursts > size_for_target:
-        return Proposal(size_for_bursts, cause, f"{reason}; bursts need {burst_slots:.0f} slots")
+        return Proposal(size_for_bursts, cause, f"{reason}; bursts need {math.ceil(burst_slots)} {pool.sizer.unit}")
     return Proposal(size_for_target, cause, reason)
 
 

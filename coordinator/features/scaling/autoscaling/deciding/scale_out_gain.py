@@ -23,7 +23,7 @@ from coordinator.features.scaling.autoscaling.model import Limit
 GROWTH_MIN = 1.2
 """The factor by which a pool must grow before a scale-out is evaluated. A smaller effect is lost in the noise."""
 TRACKING_GROWTH_MIN = 1.5
-"""The factor by which busy slots must grow before a scale-out by target tracking is evaluated.
+"""The factor by which a pool must grow before a scale-out by target tracking is evaluated.
 
 It exceeds GROWTH_MIN, because blocking target tracking makes tasks wait and so needs more evidence.
 """
@@ -38,7 +38,7 @@ PROBE_AFTER_WINDOWS = (2, 15)
 """How long a blocked rule waits before its first and second test scale-out (probe), in multiples of `window_s`."""
 PROBE_GROWTH = 4 / 3
 LONG_TASK_MS = 20_000
-WORK_METRICS = ("busy_slots", "throttled_slots", "service_time", "tasks_completed")
+WORK_METRICS = ("busy_slots", "throttled_slots", "service_time", "tasks_completed", "attempt_rate", "elastic_instances")
 """The metrics that a decision records, so that its effect can be evaluated later."""
 
 
@@ -50,14 +50,17 @@ class PoolSample(NamedTuple):
     """A measurement of a pool's throughput at one size."""
 
     size: float
-    """The pool's size: ready instances for a threshold rule, or busy slots for target tracking.
+    """The pool's size: ready instances, or busy slots for the target tracking of a pool that is not elastic.
 
-    Busy slots leave out the idle headroom, which would dilute the measured gain.
+    Busy slots leave out the idle headroom, which would dilute the measured gain. But an elastic pool also runs more
+    tasks at once whenever its instances are full, without having grown.
     """
     busy: float
     service_ms: float
     """The pool's service time: how long an attempt runs. 0 if no attempt has ended recently."""
     completed_per_min: float
+    attempts_per_s: float
+    is_elastic: bool
     sides: Sides = ()
 
     @classmethod
@@ -69,6 +72,8 @@ class PoolSample(NamedTuple):
             busy=busy,
             service_ms=metrics.get("service_time", 0),
             completed_per_min=metrics.get("tasks_completed", 0),
+            attempts_per_s=metrics.get("attempt_rate", 0),
+            is_elastic=bool(metrics.get("elastic_instances")),
             sides=sides,
         )
 
@@ -84,6 +89,11 @@ def work_ratio(before: PoolSample, after: PoolSample) -> float:
     if before.service_ms >= LONG_TASK_MS and before.completed_per_min:
         # The short ones among long tasks end first, so their measured service time rises for a while.
         ratio = max(ratio, after.completed_per_min / before.completed_per_min)
+    elif before.is_elastic and before.attempts_per_s:
+        # Tasks that compute slow down as soon as the instances are full, but their service time takes a minute to show
+        # that. So Little's law overstates the throughput at the start of a rise. A pool with named slots
+        # grows too early in a rise for this rate to be a baseline.
+        ratio = max(ratio, after.attempts_per_s / before.attempts_per_s)
     return ratio
 
 
@@ -188,7 +198,7 @@ class Trial:
     def describe(self, now: PoolSample) -> str:
         """Explain why the rule's last scale-out did not help."""
         start = self._start
-        if self._is_tracking:
+        if self._is_tracking and not start.is_elastic:
             times = f"{start.service_ms / 1_000:.3g} s, now {now.service_ms / 1_000:.3g} s"
             return (
                 f"running {now.size:.0f} tasks at once instead of {start.size:.0f} only made them slower ({times}), "

@@ -49,7 +49,8 @@ class ThroughputMeter:
 
     def tracking_sample(self) -> PoolSample:
         """Return a throughput sample for target tracking, which reacts within seconds and so needs a short average."""
-        return self._latest._replace(size=max(1, self._recent_busy), busy=self._recent_busy)
+        size = self.ready if self._latest.is_elastic else self._recent_busy
+        return self._latest._replace(size=max(1, size), busy=self._recent_busy)
 
     def rule_sample(self, sides: Sides) -> PoolSample:
         """Return a throughput sample for a threshold rule, with the operands (`sides`) of its condition."""

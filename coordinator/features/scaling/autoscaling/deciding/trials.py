@@ -157,7 +157,8 @@ class Trials:
         inputs = dict(increase.inputs)
         is_tracking = name == Cause.TRACKING
         if is_tracking:
-            size = max(1, inputs.get("busy_slots", 0))
+            size_metric = "ready_instances" if inputs.get("elastic_instances") else "busy_slots"
+            size = max(1, inputs.get(size_metric, 0))
             start = PoolSample.from_metrics(size, inputs)
         else:
             size = max(1, inputs.get("ready_instances", 0))

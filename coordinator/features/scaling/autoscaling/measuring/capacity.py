@@ -1,10 +1,8 @@
 """Measure how many tasks fill one instance of an elastic pool, whose app does not set a slot count. Pure.
 
 Such a pool runs out of CPU time, threads or memory long before its slots. If 60 tasks use half of an instance, its
-*capacity* is 120, and the autoscaler uses that in place of the slots. Demand stays a number of tasks, because
-utilization ends at 100 % and so cannot show how much is missing.
-
-Invariant: what an instance uses without tasks neither grows a pool nor keeps it large.
+*capacity* is 120. That converts tasks to instances where load.py has no utilization to go by: for a forecast, for an
+empty pool, and during a deployment.
 """
 
 from __future__ import annotations
@@ -14,17 +12,10 @@ from collections.abc import Mapping
 
 from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.common.model.options import DAY_S
-from coordinator.features.scaling.autoscaling.measuring.windows import MeanWindow, MedianWindow, PeakWindow
+from coordinator.features.scaling.autoscaling.measuring.windows import MedianWindow, PeakWindow
 
 TASKS_MIN = 5
 """The minimum tasks per instance to measure capacity. With fewer, the instance's idle overhead hides their cost."""
-SATURATED_SHARE = 0.95
-SATURATED_COUNTS_AS = 1.5
-"""The utilization assumed for an instance at or above SATURATED_SHARE: 1.5 means 150 %.
-
-A full instance goes on taking tasks, and slows them all. In `tools/bench scaling`, one held 43 streams at 100 %, and
-only 21 at 90 %. Using the reported value would make the pool grow by only one instance a minute.
-"""
 
 
 class CapacityMeter:
@@ -34,51 +25,29 @@ class CapacityMeter:
     """
 
     def __init__(self, settings: PoolScalingSettings) -> None:
-        self.tasks_each = math.inf
-        """How many tasks fill one instance. Infinite until their use of CPU, threads or memory has been measured."""
-        self.has_enough_tasks = False
-        """Whether the pool is busy enough to be measured."""
-        self.instances_used_peak = 0.0
-        """The recent peak of the tasks' resource use, in instances: 1.5 for three instances that are half full."""
+        self.tasks_by_utilization = math.inf
+        """How many tasks use up an instance's CPU time or threads. Infinite until that has been measured."""
+        self.tasks_by_memory = math.inf
+        """The same for its memory."""
         self._measurable_share = settings.target_percent / 100 / 2
-        self._usual_capacity = math.inf
         self._tasks = MedianWindow(settings.window_s / 2)
         self._used = MedianWindow(settings.window_s / 2)
-        self._used_peak = PeakWindow(settings.scale_in_cooldown_s / 2)
-        self._recent_tasks = MeanWindow(settings.burst_window_s)
-        self._recent_used = MeanWindow(settings.burst_window_s)
         self._memory = _MemoryMeter(settings.window_s)
 
     def add(self, now_s: float, metrics: Mapping[str, float], ready: int) -> None:
-        """Update the capacity estimate from the metrics of a pool that has `ready` instances."""
+        """Update the estimates from the metrics of a pool that has `ready` instances."""
         if not ready or "app_utilization" not in metrics:  # As during a deployment.
             return
-        tasks_now = metrics["busy_slots"]
-        share = metrics["app_utilization"] / 100
-        used_now = ready * (SATURATED_COUNTS_AS if share >= SATURATED_SHARE else share)
-        tasks = self._tasks.add(now_s, tasks_now)
-        used = self._used.add(now_s, used_now)
-        self.has_enough_tasks = tasks >= TASKS_MIN * ready
-        self.instances_used_peak = self._used_peak.add(now_s, min(used, tasks / TASKS_MIN))
-
-        if self.has_enough_tasks and used >= self._measurable_share * ready:
-            # On the way to saturation, the medians would ask for too small a step, and its cooldown delay the rest.
-            is_filling = share >= SATURATED_SHARE and used < SATURATED_SHARE * ready
-            if not is_filling:
-                self._usual_capacity = tasks / used
+        tasks = self._tasks.add(now_s, metrics["busy_slots"])
+        used = self._used.add(now_s, ready * metrics["app_utilization"] / 100)
+        if tasks >= TASKS_MIN * ready and used >= self._measurable_share * ready:
+            self.tasks_by_utilization = tasks / used
         elif used:
             # Much of a quiet instance's load is its own, so this shows only that at least so many tasks fit.
-            self._usual_capacity = max(self._usual_capacity, tasks / used)
-
-        # A turn costs most when it starts, so the first seconds of a rise understate the capacity.
-        recent_tasks = self._recent_tasks.add(now_s, tasks_now)
-        recent_used = self._recent_used.add(now_s, used_now)
-        capacity = self._usual_capacity
-        if recent_used >= self._measurable_share * ready:
-            capacity = max(capacity, recent_tasks / recent_used)
+            self.tasks_by_utilization = max(self.tasks_by_utilization, tasks / used)
 
         memory_percent = metrics.get("memory_utilization", 0)
-        self.tasks_each = min(capacity, self._memory.add(now_s, memory_percent, tasks_each=tasks / ready))
+        self.tasks_by_memory = self._memory.add(now_s, memory_percent, tasks_each=tasks / ready)
 
 
 class _MemoryMeter:

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.common.metrics.expression import parse
 from coordinator.features.monitoring.provider import PROVIDER_SLOW
 from coordinator.features.scaling.autoscaling.measuring.headroom import BurstMeter, Headroom
+from coordinator.features.scaling.autoscaling.measuring.load import BACKLOG_DRAIN_S
 from coordinator.features.scaling.autoscaling.measuring.windows import MeanWindow, PeakWindow
 from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY
 
-BACKLOG_DRAIN_S = 30.0
-"""The target time to clear a backlog, which converts it to slots: 3,000 tasks of 0.1 s need 10 slots, not 3,000."""
 ACTIVE_SLOTS_MIN = 0.01
 """The demand of a pool whose tasks are too short to appear in a sample. It keeps the last instance running."""
 DEFAULT_STARTUP_S = 30.0
@@ -31,14 +30,20 @@ class Demand(NamedTuple):
     """The slots needed in the latest sample."""
     burst: float
     """The mean of the slots needed over the last `burst_window_s`."""
+    lasting: float
+    """The fewest slots needed over the last two `burst_window_s`."""
     stable: float
     """The mean of the slots needed over the last `window_s`."""
+    tasks: float
+    """`higher_mean` as a number of tasks, which in an elastic pool is not the same."""
     occupied: float
     """`current` plus tasks that hang or that a provider throttles. They justify no new instance, but hold slots."""
     peak: float
     """The highest mean of `occupied` over half a scale-in cooldown. A longer period trails a falling load."""
     long_peak: float
     """The highest mean of `occupied` over a whole scale-in cooldown, which bridges the pauses of a bursty load."""
+    highest: float
+    """The highest `current` over a whole scale-in cooldown."""
     headroom: Headroom
     observed_s: float
     """The time covered by samples without a gap."""
@@ -65,34 +70,53 @@ class DemandTracker:
         self._started_s = now_s
         self._burst = MeanWindow(settings.burst_window_s)
         self._stable = MeanWindow(settings.window_s)
+        self._lasting = PeakWindow(2 * settings.burst_window_s)
+        self._burst_tasks = MeanWindow(settings.burst_window_s)
+        self._stable_tasks = MeanWindow(settings.window_s)
         self._occupied = MeanWindow(settings.window_s)
         self._peak = PeakWindow(settings.scale_in_cooldown_s / 2)
         self._long_peak = PeakWindow(settings.observation_s)
+        self._highest = PeakWindow(settings.observation_s)
         self._resident_peak = PeakWindow(settings.observation_s)
         self._detection_s = settings.burst_window_s
         self._bursts = BurstMeter(BURST_MEMORY_FACTOR * settings.observation_s, now_s)
         self._urgency = PeakWindow(BURST_MEMORY_FACTOR * settings.observation_s)
         self._sla_s = CLASSES[DEFAULT_PRIORITY].sla_s
 
-    def add(self, now_s: float, metrics: Mapping[str, float], startup_s: float) -> Demand:
-        """Add a sample, which must contain busy_slots and queue_depth."""
+    def add(
+        self, now_s: float, metrics: Mapping[str, float], *, startup_s: float, slots_for: Callable[[float], float]
+    ) -> Demand:
+        """Add a sample, which must contain busy_slots and queue_depth. `slots_for` converts its tasks to slots."""
         if "sla_time" in metrics:
             # The strictest recent SLA counts. The peak of the negated values is their minimum.
             self._sla_s = -self._urgency.add(now_s, -metrics["sla_time"] / 1_000)
-        stalled = _stalled_slots(metrics)
-        current = _needed_slots(metrics, stalled, self._sla_s)
+        stalled = _stalled_tasks(metrics)
+        # The same share of the backlog would stall if it ran.
+        working_share = 1 - stalled / metrics["busy_slots"] if stalled else 1.0
+        wanted_tasks = _wanted_tasks(metrics, self._sla_s)
+        wanted_slots = slots_for(wanted_tasks)
+        current = working_share * wanted_slots
+        if metrics["queue_depth"] or metrics.get("request_rate"):
+            current = max(current, ACTIVE_SLOTS_MIN)
+        occupied = current
+        if stalled:
+            occupied += stalled * (wanted_slots / wanted_tasks)
+
+        tasks = working_share * wanted_tasks
         stable = self._stable.add(now_s, current)
-        occupied = current + stalled
         mean_occupied = self._occupied.add(now_s, occupied)
         lead_s = (startup_s or DEFAULT_STARTUP_S) + self._detection_s
         resident_size = _resident_size(metrics)
         return Demand(
             current=current,
             burst=self._burst.add(now_s, current),
+            lasting=-self._lasting.add(now_s, -current),
             stable=stable,
+            tasks=max(self._burst_tasks.add(now_s, tasks), self._stable_tasks.add(now_s, tasks)),
             occupied=occupied,
             peak=self._peak.add(now_s, mean_occupied),
             long_peak=self._long_peak.add(now_s, mean_occupied),
+            highest=self._highest.add(now_s, current),
             headroom=self._bursts.add(now_s, current, stable, lead_s=lead_s, sla_s=self._sla_s),
             observed_s=now_s - self._started_s,
             resident_size=resident_size,
@@ -100,8 +124,8 @@ class DemandTracker:
         )
 
 
-def _stalled_slots(metrics: Mapping[str, float]) -> float:
-    """Return the busy slots whose tasks hang or are throttled."""
+def _stalled_tasks(metrics: Mapping[str, float]) -> float:
+    """Return the running tasks that hang or are throttled."""
     busy = metrics["busy_slots"]
     hanging = metrics.get("tasks_stuck", 0.0)
     if _SLOW.evaluate(metrics):
@@ -111,8 +135,8 @@ def _stalled_slots(metrics: Mapping[str, float]) -> float:
     return min(busy, metrics.get("throttled_slots", 0.0) + hanging)
 
 
-def _needed_slots(metrics: Mapping[str, float], stalled: float, sla_s: float) -> float:
-    """Return the slots that running, waiting and refused tasks could use now."""
+def _wanted_tasks(metrics: Mapping[str, float], sla_s: float) -> float:
+    """Return how many of the running, waiting and refused tasks should run at once now."""
     busy = metrics["busy_slots"]
     waiting = metrics["queue_depth"]
     refused = _slots_for_rate(metrics, "refusal_rate") if metrics.get("elastic_instances") else 0.0
@@ -125,12 +149,7 @@ def _needed_slots(metrics: Mapping[str, float], stalled: float, sla_s: float) ->
     service_s = metrics.get("service_time", math.inf) / 1_000
     backlog = waiting * min(1.0, service_s / BACKLOG_DRAIN_S)
     all_tasks = busy + waiting + refused
-    needed = min(offered + backlog, all_tasks)
-    if stalled:
-        needed *= 1 - stalled / busy  # The same share of the backlog would stall if it ran.
-    if waiting or metrics.get("request_rate"):
-        needed = max(needed, ACTIVE_SLOTS_MIN)
-    return needed
+    return min(offered + backlog, all_tasks)
 
 
 def _slots_for_rate(metrics: Mapping[str, float], rate_metric: str) -> float:

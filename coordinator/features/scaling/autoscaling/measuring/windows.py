@@ -48,6 +48,22 @@ class MedianWindow:
         return median_low(sample.value for sample in samples)
 
 
+class ChangeWindow:
+    """The change of a value over the last `length_s` seconds."""
+
+    def __init__(self, length_s: float) -> None:
+        self._length_s = length_s
+        self._samples: deque[TimedValue] = deque()
+
+    def add(self, now_s: float, value: float) -> float:
+        """Add a sample and return the change."""
+        samples = self._samples
+        samples.append(TimedValue(now_s, value))
+        while len(samples) > 1 and samples[1].at_s <= now_s - self._length_s:
+            samples.popleft()
+        return value - samples[0].value
+
+
 class PeakWindow:
     """The maximum of the last `length_s` seconds."""
 

@@ -1,6 +1,8 @@
 """An elastic pool is sized by its utilization."""
 
 import random
+from collections import deque
+from statistics import fmean
 
 import pytest
 
@@ -10,6 +12,7 @@ from coordinator.features.scaling.autoscaling.model import Decision, Limit
 from tests.support.drivers.scaled_pool import ScaledPool
 
 TURN_S = 15
+COMPUTED_PER_S = 2
 
 
 class ChatPool(ScaledPool):
@@ -38,6 +41,7 @@ class ChatPool(ScaledPool):
                 "cpu_percent": self.percent,
                 "request_rate": turns / TURN_S,
                 "refusal_rate": (turns - busy) / TURN_S,
+                "attempt_rate": busy / TURN_S,
                 "tasks_completed": 60 * busy / TURN_S,
                 "service_time": 1000 * TURN_S,
                 "sla_time": 2000,
@@ -45,6 +49,54 @@ class ChatPool(ScaledPool):
             }
             decision = self.run(1, 0, **metrics | extra)
         return decision
+
+
+class ComputePool(ScaledPool):
+    """Tasks that each fill an instance for half a second, with the readings that a real pool gave.
+
+    A full instance runs ten at once, and the rest are queued. Instances start in 20 s.
+    """
+
+    def __init__(self, size: int) -> None:
+        super().__init__(size, step_s=1)
+        self.ready: list[int] = []
+        """The ready instances in each second."""
+        self._sizes = deque([size], maxlen=20)
+        self._unfinished = 0.0
+        self._arrived = deque([0.0] * 10, maxlen=10)
+        self._ended = deque([0.0] * 60, maxlen=60)
+        self._running = deque([0.0] * 60, maxlen=60)
+
+    def compute(self, seconds: int, *, need: float) -> None:
+        """Offer as many tasks as keep `need` instances at the target."""
+        for _ in range(seconds):
+            self._sizes.append(self.scale.desired)
+            ready = min(self._sizes)
+            self.ready.append(ready)
+            self.fleet = Fleet(ready, slots_each=500, startup_s=20)
+            self._arrived.append(0.7 * need * COMPUTED_PER_S)
+            self._unfinished += self._arrived[-1]
+            ended = min(self._unfinished, ready * COMPUTED_PER_S)
+            self._unfinished -= ended
+            share = ended / (ready * COMPUTED_PER_S)
+            busy = min(10 * ready, self._unfinished + ready * share * (1 + 2 * share))
+            self._ended.append(ended)
+            self._running.append(busy)
+            metrics = {
+                "elastic_instances": ready,
+                "slots": 500 * ready,
+                "busy_slots": busy,
+                "queue_depth": max(0, self._unfinished - busy),
+                "slot_utilization": busy / ready / 5,
+                "app_utilization": 100 * share,
+                "cpu_percent": 100 * share,
+                "request_rate": fmean(self._arrived),
+                "attempt_rate": fmean(list(self._ended)[-10:]),
+                "tasks_completed": sum(self._ended),
+                "service_time": 1000 * sum(self._running) / sum(self._ended),
+                "sla_time": 2000,
+            }
+            self.run(1, 0, **metrics)
 
 
 def test_light_chat_needs_one_instance() -> None:
@@ -59,13 +111,89 @@ def test_a_tenfold_rise_is_met_in_one_step_and_undone() -> None:
     pool = ChatPool(1)
     pool.chat(120, 30)
     pool.chat(20, 300)
-    assert pool.percent <= 70
+    assert pool.percent <= 80
     pool.chat(900, 300)
     assert 60 <= pool.percent <= 80
     pool.chat(700, 30)
     sizes = [after for _, after, _ in pool.changes]
     assert sizes == sorted(sizes, reverse=True)
     assert sizes[-1] == 1
+
+
+@pytest.mark.parametrize(("size", "need"), [(1, 1.3), (1, 4.5), (4, 5.2), (2, 12), (40, 52)])
+def test_tasks_that_compute_get_their_instances_within_a_minute(size: int, need: float) -> None:
+    """It makes no difference whether the rise saturates the pool, and neither it nor its backlog adds too many."""
+    pool = ComputePool(size)
+    pool.compute(120, need=size * 0.9)
+    pool.compute(60, need=need)
+    assert 70 * need / pool.ready[-1] <= 80
+    pool.compute(900, need=need)
+    assert max(pool.ready) <= max(2, 1.35 * need)
+
+
+def test_full_instances_are_not_taken_for_a_shared_bottleneck() -> None:
+    """They run more tasks at once, and each more slowly. The pool still grows as fast as its limits allow."""
+    pool = ComputePool(1)
+    pool.compute(120, need=0.5)
+    pool.compute(100, need=20)
+    assert pool.ready[-1] >= 20
+
+
+def test_a_shared_bottleneck_stops_an_elastic_pool() -> None:
+    """If the instances share their cores, the same number of tasks ends however many there are."""
+    pool = ChatPool(2)
+    for _ in range(600):
+        size = pool.scale.desired
+        stuck_rates = {"attempt_rate": 10, "tasks_completed": 600, "request_rate": 20, "refusal_rate": 10}
+        decision = pool.chat(1, 100 * size, service_time=10_000 * size, **stuck_rates)
+    assert decision.limit == Limit.NO_GAIN
+    assert len(pool.changes) <= 2
+
+
+def test_one_long_task_does_not_keep_adding_instances() -> None:
+    """It fills whichever instance it runs on."""
+    pool = ChatPool(1, fitting=1)
+    pool.chat(1800, 1, attempt_rate=0, service_time=0)
+    assert [after for _, after, _ in pool.changes] == [2]
+
+
+def test_a_busy_background_thread_is_not_charged_to_short_tasks() -> None:
+    """Every new instance would be just as busy."""
+    pool = ChatPool(1, idle_percent=90)
+    pool.chat(900, 0, request_rate=5, attempt_rate=5, service_time=10)
+    assert not pool.changes
+
+
+def test_programs_that_tasks_start_still_grow_the_pool() -> None:
+    """Their CPU time is not part of the utilization, so the rules on CPU apply."""
+    pool = ChatPool(1)
+    pool.chat(90, 3, cpu_percent=100)
+    assert [rule for _, _, rule in pool.changes] == ["scale_out_fast"]
+
+
+def test_a_deployment_does_not_resize_the_pool() -> None:
+    """While the instances load a version, they report no app_utilization."""
+    pool = ChatPool(5)
+    pool.chat(400, 330)
+    pool.run(400, 0, busy_slots=330, elastic_instances=5, slots=2500, cpu_percent=65)
+    assert not pool.changes
+
+
+def test_tasks_in_the_extra_slots_for_p0_are_demand() -> None:
+    """They run beyond an instance's slots, and do not count as room."""
+    pool = ChatPool(1, fitting=10_000)
+    pool.chat(30, 510)
+    assert pool.scale.desired == 2
+
+
+def test_a_release_that_names_its_slots_starts_a_new_measurement() -> None:
+    """The demand until then was in instances, and would look like very few slots."""
+    pool = ChatPool(5)
+    pool.chat(400, 330)
+    pool.fleet = Fleet(5, slots_each=100)
+    pool.run(10, 0, slots=500)
+    pool.run(400, 0, slots=500, busy_slots=330)
+    assert not pool.changes
 
 
 def test_a_gradual_rise_is_met_in_one_step() -> None:
@@ -75,7 +203,7 @@ def test_a_gradual_rise_is_met_in_one_step() -> None:
     for turns, percent in ((12, 25), (24, 51), (33, 81), (40, 94)):
         pool.chat(2, turns, app_utilization=percent)
     pool.chat(20, 45)
-    assert [after for _, after, _ in pool.changes] == [3]
+    assert [after for _, after, _ in pool.changes] == [2]
 
 
 def test_the_end_of_a_peak_adds_nothing() -> None:
@@ -163,7 +291,7 @@ def test_no_useless_instance_is_added(around: Surroundings, app_percent: int, li
     """The decision says what would help, and the pool grows once the obstacle is gone."""
     pool = ChatPool(1)
     pool.around = around
-    decision = pool.chat(300, 300, app_utilization=app_percent)
+    decision = pool.chat(300, 300, app_utilization=app_percent, cpu_percent=app_percent)
     assert not pool.changes
     assert decision.limit == limit
     assert advice in decision.reason
