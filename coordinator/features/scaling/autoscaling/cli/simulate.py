@@ -20,6 +20,7 @@ from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.options import DAY_S
 from coordinator.features.policy.client import PolicyClient
 from coordinator.features.scaling.autoscaling.simulation.model import (
+    DEFAULT_TASKS_EACH,
     Workload,
     missing_metrics,
     simulate_policy,
@@ -69,10 +70,15 @@ CHART_FORMATS = (".png", ".svg", ".pdf")
     default=CLASSES[DEFAULT_PRIORITY].name,
     help="The class of the tasks, which sets their SLA.",
 )
-@click.option("--slots", type=click.IntRange(1, 100_000), default=10, help="Slots per instance.")
+@click.option("--slots", type=click.IntRange(1, 100_000), help="The slots per instance, if the app names them.")
 @click.option("--startup-s", type=click.IntRange(0, DAY_S), default=30, help="Time until a new instance serves.")
 @click.option("--service-s", type=click.FloatRange(0.001, DAY_S), default=2.0, help="Duration of one task.")
-@click.option("--cpu-percent", type=click.IntRange(0, 100), default=100, help="CPU use of a fully busy instance.")
+@click.option(
+    "--cpu-s",
+    type=click.FloatRange(0.000_001, DAY_S),
+    help=f"CPU time of one task (default: {DEFAULT_TASKS_EACH} running tasks, or the --slots, fill an instance).",
+)
+@click.option("--cores", type=click.FloatRange(0.01, 1_024), default=1.0, help="Cores that an instance can use.")
 @click.option(
     "--plot",
     type=click.Path(dir_okay=False, path_type=Path),
@@ -94,10 +100,11 @@ def simulate(
     requests: bool,
     time_ms: bool,
     priority: str,
-    slots: int,
+    slots: int | None,
     startup_s: int,
     service_s: float,
-    cpu_percent: int,
+    cpu_s: float | None,
+    cores: float,
     plot: Path | None,
 ) -> None:
     """Compare scaling policies on a recorded load, without a cluster.
@@ -106,18 +113,28 @@ def simulate(
     series of busy slots, as exported by `clusterctl metrics query busy_slots --pool NAME --csv`, or one row per
     request. For a series in another unit, use --peak.
 
+    Without --slots the pool is elastic, as it is by default: an instance takes tasks until its cores are busy.
+
     "tracking" and "rules" run the real autoscaler. "hpa" is the Kubernetes formula.
 
     \b
     Examples:
       clusterctl scale simulate load.csv --peak 70 --plot load.png
-      clusterctl scale simulate requests.jsonl --service-s 8 --priority P0
+      clusterctl scale simulate requests.jsonl --service-s 8 --cpu-s 0.1 --cores 2
     """
     with requires_extra("server", "the simulation"):
         from coordinator.features.scaling.autoscaling.simulation.forecasts import simulate_forecasts
 
-    if math.isnan(service_s + (peak or 0)):
-        raise click.UsageError("--peak and --service-s must be numbers")
+    if math.isnan(service_s + cores + (cpu_s or 0) + (peak or 0)):
+        raise click.UsageError("--peak, --service-s, --cpu-s and --cores must be numbers")
+    sla_s = CLASSES[parse_priority(priority)].sla_s
+    workload = Workload(
+        slots=slots,
+        startup_s=startup_s,
+        service_s=service_s,
+        tasks_by_cpu=_count_tasks_by_cpu(slots=slots, service_s=service_s, cpu_s=cpu_s, cores=cores),
+        sla_s=sla_s,
+    )
     if plot:
         if plot.suffix.lower() not in CHART_FORMATS:
             raise click.BadParameter(f"{plot} must end in {', '.join(CHART_FORMATS)}", param_hint="--plot")
@@ -128,16 +145,12 @@ def simulate(
     settings = _override(settings, low=low, high=high, target=target)
     trace = read_trace(path, column=column or "", is_request_log=requests, service_s=service_s, is_ms=time_ms)
     if peak:
-        trace = trace.scaled_to(peak * slots)
-    peak_instances = trace.peak / slots
+        trace = trace.scaled_to(peak * workload.tasks_each)
+    peak_instances = trace.peak / workload.tasks_each
     summary = f"{trace.source} over {duration(trace.duration_s)}, peak {peak_instances:,.1f} busy instances"
     session.say(paragraph(f"{path.name}: {summary}"))
-    _warn_if_misleading(settings, peak_instances)
+    _warn_if_misleading(settings, workload, peak_instances)
 
-    sla_s = CLASSES[parse_priority(priority)].sla_s
-    workload = Workload(
-        slots=slots, startup_s=startup_s, service_s=service_s, cpu_percent_full=cpu_percent, sla_s=sla_s
-    )
     forecasts = simulate_forecasts(trace, settings)
     outcomes = {
         name: simulate_policy(trace, make_policy(name, settings), settings, workload, forecasts)
@@ -148,17 +161,30 @@ def simulate(
         lambda: _format_outcomes(outcomes, sla_s),
     )
     if plot:
-        draw(plot, path.name, trace, slots, outcomes)
+        draw(plot, path.name, trace, workload.tasks_each, outcomes)
         session.say(f"Chart written to {plot}.")
 
 
-def _warn_if_misleading(settings: PoolScalingSettings, peak_instances: float) -> None:
+def _count_tasks_by_cpu(*, slots: int | None, service_s: float, cpu_s: float | None, cores: float) -> float:
+    """Return how many running tasks use up an instance's cores."""
+    if cpu_s is None:
+        return slots or DEFAULT_TASKS_EACH
+    tasks = round(cores * service_s / cpu_s, 9)  # A rounding error must not refuse slots that just fit.
+    if slots and slots > tasks:
+        raise click.UsageError(
+            f"{tasks:.3g} such tasks use up an instance's cores, so its {slots} slots cannot all be served; "
+            "lower --slots, or omit it to simulate an elastic pool"
+        )
+    return tasks
+
+
+def _warn_if_misleading(settings: PoolScalingSettings, workload: Workload, peak_instances: float) -> None:
     if peak_instances > settings.instances_max:
         echo(f"warning: the peak exceeds the maximum of {settings.instances_max}; use --peak or --max", err=True)
     for rule in settings.rules:
         if rule not in settings.active_rules():
             continue
-        missing = ", ".join(missing_metrics(rule))
+        missing = ", ".join(missing_metrics(rule, workload))
         if missing:
             echo(f"warning: the simulation has no data for {missing}, which rule {rule.name} uses", err=True)
 
@@ -199,5 +225,5 @@ def _format_outcomes(outcomes: Mapping[str, PolicyScore], sla_s: float) -> str:
     for name, outcome in outcomes.items():
         numbers = [format(getattr(outcome, field.name), field.number_format) for field in FIELDS]
         rows.append([name, *numbers])
-    legend = "In band: {}-{}% of the slots are busy. Overloaded: tasks wait for a slot.".format(*BAND_PERCENT)
+    legend = "In band: utilization is {}-{}%. Overloaded: tasks wait for room.".format(*BAND_PERCENT)
     return join_lines("", table(columns, rows), "", legend, f"In SLA: tasks that start within {sla_s:g} s.")

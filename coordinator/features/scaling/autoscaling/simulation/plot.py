@@ -18,14 +18,15 @@ with requires_extra("plot", "--plot"):
 _UNITS_S = {"days": DAY_S, "hours": 3_600, "minutes": 60}
 
 
-def draw(path: Path, title: str, trace: Trace, slots: int, outcomes: Mapping[str, PolicyScore]) -> None:
+def draw(path: Path, title: str, trace: Trace, tasks_each: float, outcomes: Mapping[str, PolicyScore]) -> None:
     """Write a chart of each policy's size, utilization and backlog. Raises InvalidRequest if the write fails."""
     unit = _time_unit(trace.duration_s)
     unit_s = _UNITS_S[unit]
     figure = Figure(figsize=(13, 8), layout="constrained")
     sizes, utilization, backlog = figure.subplots(3, sharex=True, height_ratios=[3, 2, 1])
     times = [step * trace.step_s / unit_s for step in range(len(trace.values))]
-    sizes.fill_between(times, [value / slots for value in trace.values], step="post", color="0.85", label="load")
+    full_instances = [value / tasks_each for value in trace.values]
+    sizes.fill_between(times, full_instances, step="post", color="0.85", label="load")
     utilization.axhspan(*BAND_PERCENT, color="0.9")
     for position, (name, outcome) in enumerate(outcomes.items()):
         label = (

@@ -52,11 +52,12 @@ class AutoscalerPolicy:
 
 
 class HpaPolicy:
-    """The Kubernetes Horizontal Pod Autoscaler's formula with its default behavior, applied to slot utilization.
+    """The Kubernetes Horizontal Pod Autoscaler's formula with its default behavior.
 
     Every 15 s it computes ceil(ready * utilization / target), unless the ratio is within 10% of 1. It may double or add
     four instances each time, and keeps the highest recommendation of the last 300 s. Utilization is the mean of the
-    last 15 s, without the scrape delay of a real metrics server.
+    last 15 s, without the scrape delay of a real metrics server. It is that of the slots or, if the pool is elastic,
+    of the CPU.
     """
 
     PERIOD_S = 15
@@ -72,7 +73,11 @@ class HpaPolicy:
     def size(self, current: int, seen: ScalingInputs) -> int:
         if "busy_slots" not in seen.metrics:
             return current
-        busy = self._busy.add(seen.now_s, seen.metrics["busy_slots"])
+        if "app_utilization" in seen.metrics:
+            busy_now = seen.fleet.ready * seen.fleet.slots_each * seen.metrics["app_utilization"] / 100
+        else:
+            busy_now = seen.metrics["busy_slots"]
+        busy = self._busy.add(seen.now_s, busy_now)
         if seen.now_s < self._due_s:
             return current
         self._due_s = seen.now_s + self.PERIOD_S

@@ -2,6 +2,7 @@
 
 import math
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -15,6 +16,7 @@ from coordinator.features.scaling.autoscaling.simulation.trace import Trace
 SETTINGS = PoolScalingSettings()
 BURSTS = ([20.0] * 20 + [200.0] * 4) * 30
 """An hour with 20 s of ten times the load every two minutes. The mean is 50."""
+BOTH_POOLS = pytest.mark.parametrize("workload", [Workload(), Workload(slots=10)], ids=["elastic", "named slots"])
 
 
 def simulate(values: list[float], workload: Workload, policy: str = "tracking") -> PolicyScore:
@@ -31,18 +33,20 @@ def test_poisson_load_gets_the_square_root(mean: int) -> None:
     assert spares[-1] == pytest.approx(DEVIATIONS * math.sqrt(mean), rel=0.1)
 
 
-def test_recurring_bursts_find_their_instances_ready() -> None:
+@BOTH_POOLS
+def test_recurring_bursts_find_their_instances_ready(workload: Workload) -> None:
     """The pool learns a size and keeps it."""
-    ours, hpa = (simulate(BURSTS, Workload(), policy) for policy in ("tracking", "hpa"))
+    ours, hpa = (simulate(BURSTS, workload, policy) for policy in ("tracking", "hpa"))
     assert ours.overloaded_share < hpa.overloaded_share / 2
     assert ours.sla_share > hpa.sla_share
     assert ours.changes <= hpa.changes
 
 
-def test_a_patient_class_needs_fewer_instances() -> None:
+@BOTH_POOLS
+def test_a_patient_class_needs_fewer_instances(workload: Workload) -> None:
     """Its bursts wait, within the SLA."""
     values = ([20.0] * 10 + [120.0]) * 60 + [20.0] * 10
-    urgent, patient = (simulate(values, Workload(sla_s=sla_s)) for sla_s in (0.2, 300))
+    urgent, patient = (simulate(values, replace(workload, sla_s=sla_s)) for sla_s in (0.2, 300))
     assert patient.instance_hours < urgent.instance_hours
     assert patient.sla_share == 1
 
@@ -58,11 +62,13 @@ def test_a_slow_start_needs_more_headroom() -> None:
 
 
 @pytest.mark.parametrize(("load", "minutes", "size"), [(0, 11, 1), (20, 21, 3)])
-def test_headroom_ends_with_the_bursts(load: float, minutes: int, size: int) -> None:
+@BOTH_POOLS
+def test_headroom_ends_with_the_bursts(workload: Workload, load: float, minutes: int, size: int) -> None:
     """An idle pool drops it sooner than a calm one."""
-    assert simulate(BURSTS + [load] * 12 * minutes, Workload()).points[-1].instances == size
+    assert simulate(BURSTS + [load] * 12 * minutes, workload).points[-1].instances == size
 
 
-def test_a_step_is_not_a_burst() -> None:
+@BOTH_POOLS
+def test_a_step_is_not_a_burst(workload: Workload) -> None:
     """The pool settles at the target."""
-    assert simulate([70.0] * 100 + [140.0] * 100, Workload(startup_s=0)).points[-1].instances <= 22
+    assert simulate([70.0] * 100 + [140.0] * 100, replace(workload, startup_s=0)).points[-1].instances <= 22

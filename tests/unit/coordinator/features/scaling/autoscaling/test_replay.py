@@ -2,7 +2,10 @@
 
 import json
 import math
+import random
+from dataclasses import replace
 from pathlib import Path
+from statistics import fmean
 
 import matplotlib.font_manager  # noqa: F401  # Its first import runs fc-list, which a test here may not do.
 import pytest
@@ -16,6 +19,7 @@ from coordinator.features.scaling.autoscaling.simulation.policies import POLICIE
 from coordinator.features.scaling.autoscaling.simulation.trace import Trace, read_trace
 
 SETTINGS = PoolScalingSettings()
+BOTH_POOLS = pytest.mark.parametrize("workload", [Workload(), Workload(slots=10)], ids=["elastic", "named slots"])
 
 
 @pytest.fixture
@@ -74,14 +78,16 @@ def test_a_malformed_trace_names_its_line(
     assert capsys.readouterr().err.startswith(f"error: {path}:{error}")
 
 
-def test_the_model_matches_a_hand_calculation() -> None:
+@BOTH_POOLS
+def test_the_model_matches_a_hand_calculation(workload: Workload) -> None:
     """Five excess slots queue up for 5 s of detection and 30 s of start-up, and take as long to clear."""
 
     class SecondInstance:
         def size(self, current: int, seen: ScalingInputs) -> int:
             return 2 if seen.metrics["queue_depth"] else current
 
-    outcome = simulate_policy(Trace(0, 100, [7, 15]), SecondInstance(), SETTINGS, Workload(startup_s=30, service_s=1))
+    workload = replace(workload, startup_s=30, service_s=1)
+    outcome = simulate_policy(Trace(0, 100, [7, 15]), SecondInstance(), SETTINGS, workload)
     assert outcome.backlog_max == 5 * 35
     assert outcome.instance_hours * 3_600 == pytest.approx(200 + 95)
     assert (outcome.in_band_share, outcome.overloaded_share) == (130 / 200, 65 / 200)
@@ -89,9 +95,25 @@ def test_the_model_matches_a_hand_calculation() -> None:
     assert outcome.sla_share == pytest.approx(1 - 58 * 15 / 2_200, abs=0.002)
 
 
-def test_hpa_has_its_tolerance_and_stabilization() -> None:
+@pytest.mark.parametrize("service_s", [1, 5], ids=["computing", "chat"])
+def test_an_elastic_pool_meets_a_rise_with_random_arrivals(service_s: int) -> None:
+    """A task takes half a second of CPU time, however long it runs. That needs 4.5 instances."""
+    rng = random.Random(1)
+    rates = [0.63] * 120 + [6.3] * 600
+    arrivals = [sum(rng.random() < rate / 100 for _ in range(100)) for rate in rates]
+    running = [sum(arrivals[max(0, second - service_s) : second]) for second in range(len(arrivals))]
+    trace = Trace(0, 1, running)
+    workload = Workload(startup_s=20, service_s=service_s, tasks_by_cpu=service_s / 0.5)
+    outcome = simulate_policy(trace, make_policy("tracking", SETTINGS), SETTINGS, workload)
+    assert outcome.points[120 + 40].instances >= 4
+    assert outcome.instances_max <= 6
+    assert 60 <= fmean(point.utilization_percent for point in outcome.points[-300:]) <= 80
+
+
+@BOTH_POOLS
+def test_hpa_has_its_tolerance_and_stabilization(workload: Workload) -> None:
     """It ignores 76%, follows 98%, and shrinks five minutes after the load."""
-    outcome = simulate_policy(Trace(0, 600, [70, 76, 97, 34]), make_policy("hpa", SETTINGS), SETTINGS, Workload())
+    outcome = simulate_policy(Trace(0, 600, [70, 76, 97, 34]), make_policy("hpa", SETTINGS), SETTINGS, workload)
     sizes = {point.time_s: point.instances for point in outcome.points}
     assert [sizes[time_s] for time_s in (1_195, 1_795, 2_080, 2_130)] == [10, 14, 14, 5]
 
@@ -105,15 +127,15 @@ def test_rules_see_their_windows(busy_minutes: int, size: int) -> None:
     assert simulate_policy(trace, make_policy("rules", settings), settings, Workload()).instances_max == size
 
 
-def test_forecasts_prevent_overload_without_seeing_the_future() -> None:
+@BOTH_POOLS
+def test_forecasts_prevent_overload_without_seeing_the_future(workload: Workload) -> None:
     """An hourly peak is learned, and changing later values changes no earlier forecast."""
     values = [100.0 if minute % 60 >= 50 else 30.0 for minute in range(600)]
     trace = Trace(0, 60, values)
     forecasts = simulate_forecasts(trace, SETTINGS)
     assert simulate_forecasts(Trace(0, 60, [*values[:400], 999]), SETTINGS) == forecasts[:401]
     reactive, predictive = (
-        simulate_policy(trace, make_policy("tracking", SETTINGS), SETTINGS, Workload(), each)
-        for each in ([], forecasts)
+        simulate_policy(trace, make_policy("tracking", SETTINGS), SETTINGS, workload, each) for each in ([], forecasts)
     )
     assert predictive.overloaded_share < reactive.overloaded_share
 
@@ -128,6 +150,17 @@ def test_simulate_compares_policies_and_draws(path: Path, capsys: pytest.Capture
     assert main.run([*command, "--policy", "rules", "--plot", str(chart)]) == 0
     assert "IN SLA" in capsys.readouterr().out
     assert "rules: " in chart.read_text()
+
+
+def test_simulate_sizes_an_elastic_pool_by_cpu_time(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """280 tasks of 4 s each use 7 cores. Named slots decide instead, and must not promise more than the cores give."""
+    path.write_text("0,280\n600,280\n")
+    command = ["scale", "simulate", str(path), "--service-s", "4", "--cpu-s", "0.1", "--cores", "2", "-o", "json"]
+    for slots, size in (([], 5), (["--slots", "20"], 20)):
+        assert main.run([*command, *slots]) == 0
+        assert json.loads(capsys.readouterr().out)["tracking"]["instances_max"] == size
+    assert main.run([*command, "--slots", "81"]) == 2
+    assert "80 such tasks use up an instance's cores" in capsys.readouterr().err
 
 
 def test_simulate_warns_about_metrics_that_it_lacks(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
