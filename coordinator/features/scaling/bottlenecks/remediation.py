@@ -15,6 +15,7 @@ from coordinator.api.v1.catalog_pb2 import AppInstance, CacheSwitches
 from coordinator.api.v1.provisioning_types_pb2 import ReplaceInstance
 from coordinator.api.v1.scaling_types_pb2 import ScalePool
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.metrics.expression import parse
 from coordinator.common.metrics.registry import Subject
 from coordinator.core.machine.state import State
 from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
@@ -31,6 +32,8 @@ Outcome = Remediate | str
 """An action, or the reason why it is withheld."""
 
 HOST_FULL_PERCENT = 90
+_WAS_BLOCKED = parse("max(scale_out_blocked, 1m) > 0", "pool")
+"""A busy shard worker dips below the threshold now and then. A remedy that is due must not use such a moment."""
 _ALL_OFF = CacheSwitches()
 _USAGE = {CPU.name: "cpu_percent", MEMORY.name: "memory_percent"}
 
@@ -113,11 +116,12 @@ class _Planner:
         values = self._metrics.values(Subject("pool", pool))
         if settings is None or scale is None:
             return "the pool is not autoscaled"
-        if "demand" not in values:
+        # An active bottleneck survives an election, so a new leader can get here before its autoscaler has run.
+        if "demand" not in values or "scale_out_blocked" not in values:
             return "the pool's metrics are unavailable"
         if values.get("tasks_stuck"):
             return "the pool's tasks hang"
-        if values.get("scale_out_blocked"):
+        if values["scale_out_blocked"] or self._metrics.evaluate(_WAS_BLOCKED, Subject("pool", pool)):
             return "another instance would share the same busy cores or shard worker"
         if cause.signature == GPT.name:
             # A few tasks may wait for one user's key or one tool, while the others do need instances.

@@ -129,6 +129,12 @@ class Autoscaler:
         is_new_limit = last is None or last.limit != decision.limit
         return is_new_limit and decision.limit not in _ROUTINE_LIMITS
 
+    def is_blocked(self, decision: Decision) -> bool | None:
+        """Return whether a busy machine or shard worker holds the pool after its latest decision; None if unknown."""
+        if decision.rule == Cause.NO_DATA:
+            return None
+        return self.obstacle is not None or decision.limit == Limit.SHARD_WORKER
+
     def describe_limit(self, decision: Decision) -> str:
         """Say what keeps the pool from growing after its latest decision, and what would lift that limit."""
         if self.obstacle:

@@ -176,7 +176,8 @@ class ScalingLeader:
             around=self._surroundings.measure(state, status, self._provisioner(pool)),
         )
         decision = autoscaler.decide(scale, seen)
-        self._monitor.publish(subject, scale_out_blocked=1 if autoscaler.obstacle else 0)
+        is_blocked = autoscaler.is_blocked(decision)
+        self._monitor.publish(subject, scale_out_blocked=None if is_blocked is None else float(is_blocked))
         self._monitor.explain(subject, "refusal_rate", autoscaler.describe_limit(decision))
         if autoscaler.should_record(scale, decision, seen.now_s):
             await commit_decision(self._master, pool, scale.revision if scale else 0, decision)

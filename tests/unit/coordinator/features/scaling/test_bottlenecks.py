@@ -60,7 +60,11 @@ class Fleet(MachineDriver):
         self.accept(scale_pool=ScalePool(pool="gpt", decision=ScalingDecision(after=2)))
         self.join("w1")
         self.join("w2")
-        self.data: dict[Subject, dict[str, float]] = {POOL: {"demand": 50, "queue_depth": 30}, W1: {"cpu_cores": 4}}
+        self.data: dict[Subject, dict[str, float]] = {
+            POOL: {"demand": 50, "queue_depth": 30, "scale_out_blocked": 0},
+            W1: {"cpu_cores": 4},
+        }
+        self._pool_history: list[dict[str, float]] = []
         self.found: list[Bottleneck] = []
         self.config = ClusterConfig(scaling=ScalingSettings((PoolScalingSettings("gpt"),)))
         self.fail_over(**settings)
@@ -80,6 +84,7 @@ class Fleet(MachineDriver):
         actions = []
         for _ in range(seconds // 5):
             self.time_ms, self.found = WallMs(self.time_ms + 5_000), []
+            self._pool_history.append(dict(self.values(POOL)))
             for detector in self._detectors:
                 found, transitions = detector.evaluate(self.state, self.time_ms / 1_000)
                 self.found += found
@@ -106,7 +111,11 @@ class Fleet(MachineDriver):
         return self.data.get(subject, {})
 
     def evaluate(self, expression: Expression, subject: Subject) -> bool | None:
-        return expression.evaluate(self.values(subject))
+        def window(metric: str, seconds: float) -> list[float]:
+            samples = self._pool_history[-int(seconds) // 5 :] if subject == POOL else [dict(self.values(subject))]
+            return [values[metric] for values in samples if metric in values]
+
+        return expression.evaluate(self.values(subject), window)
 
     def inputs(self, expression: Expression, subject: Subject) -> dict[str, float | None]:
         return expression.inputs(self.values(subject))
@@ -141,6 +150,23 @@ def test_no_instance_is_added_for_the_load_on_shards() -> None:
     fleet.data[W1] |= {"loop_utilization": 99, "worker_loop_utilization": 99}
     assert not fleet.wait(60)
     assert "add a worker that holds shards" in fleet.found[0].withheld[0]
+
+
+def test_no_instance_is_added_while_the_autoscaler_holds_the_pool() -> None:
+    """A new leader that has not evaluated the pool yet does not lift the hold, nor does a short dip in the load."""
+    fleet = Fleet()
+    fleet.data[W2] = CPU | {"cpu_cores": 4}
+    fleet.data[POOL]["scale_out_blocked"] = 1
+    assert not fleet.wait(60)
+    fleet.fail_over()
+    del fleet.data[POOL]["scale_out_blocked"]
+    assert not fleet.wait(90)
+    for is_blocked in (1, 0, 1, 0):
+        fleet.data[POOL]["scale_out_blocked"] = is_blocked
+        assert not fleet.wait(15)
+    assert "busy cores or shard worker" in fleet.found[0].withheld[0]
+    fleet.wait(60)
+    assert fleet.desired() == 3
 
 
 def test_a_bottleneck_must_last_and_outlives_an_election() -> None:
@@ -203,7 +229,7 @@ def test_a_scale_out_that_did_not_help_is_not_repeated(subject: Subject, values:
 def test_a_useless_scale_out_is_withheld(values: dict[str, float], reason: str) -> None:
     """The report says why."""
     fleet = Fleet()
-    fleet.data[POOL] = GPT | values
+    fleet.data[POOL] = GPT | {"scale_out_blocked": 0} | values
     assert not fleet.wait(60)
     assert reason in fleet.found[0].withheld[0]
 

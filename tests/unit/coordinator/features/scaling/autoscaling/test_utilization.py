@@ -296,6 +296,8 @@ def test_no_useless_instance_is_added(around: Surroundings, app_percent: int, li
     assert decision.limit == limit
     assert advice in decision.reason
     assert limit in pool.autoscaler.describe_limit(decision)
+    assert pool.autoscaler.is_blocked(decision)
+    assert pool.autoscaler.is_blocked(pool.run(1, None)) is None
     pool.around = Surroundings()
     pool.chat(30, 300)
     assert pool.scale.desired > 1
