@@ -44,7 +44,7 @@ def main(arguments: list[str]) -> int:
     length.add_argument("--full", action="store_true", help="the full size, which can take more than five minutes")
     parser.add_argument("--record", action="store_true", help="save the results; tools/generate then writes the page")
     parser.add_argument("--trace", type=Path, metavar="PATH", help="a CSV trace of the load (tasks, quota, scaling)")
-    parser.add_argument("--systems", metavar="A,B", help="only these systems (overload, scaling, stream, turn, waits)")
+    parser.add_argument("--systems", metavar="A,B", help="only these systems (overload, stream, turn, waits)")
     parser.add_argument(
         "--scenarios", metavar="A,B", help="only these scenarios (availability, growth, overload, scaling, stream)"
     )

@@ -99,6 +99,35 @@ def test_the_target_for_a_fault_depends_on_its_kind_and_the_caller(
     assert f"| `some fault` | {delay} |" in page
 
 
+def rise_of(load: str, **values: float) -> list[Result]:
+    return [Result("scaling", OURS, metric, value, "", {"load": load}) for metric, value in values.items()]
+
+
+@pytest.mark.parametrize(
+    ("compute", "latency", "utilization"),
+    [
+        ({"enough_instances_s": 45, "steady_utilization_percent": 63}, "45 | Met", "63 | Met"),
+        ({"enough_instances_s": 61, "steady_utilization_percent": 52}, "**61** | **Missed**", "**52** | **Missed**"),
+        ({}, " | **Not shown**", " | **Not shown**"),
+    ],
+)
+def test_the_worse_load_decides_the_objectives_of_autoscaling(
+    compute: dict[str, float], latency: str, utilization: str
+) -> None:
+    chat = rise_of("chat", enough_instances_s=30, steady_utilization_percent=72)
+    page = page_of(*chat, *rise_of("compute", **compute))
+    assert f"two loads, s | {latency} |" in page
+    assert f"two loads, % | {utilization} |" in page
+
+
+def test_the_size_and_the_plan_are_compared_with_the_need() -> None:
+    chat = rise_of("chat", instances_needed=4, instances_max=5, instances_planned=5)
+    compute = rise_of("compute", instances_needed=4, instances_max=6, instances_planned=2)
+    page = page_of(*chat, *compute)
+    assert "| Largest size over the need | 1.25 | **1.5** | ≤ 1.35 |" in page
+    assert "| Planned instances less those needed | 1 | **-2** | -1 to 1 |" in page
+
+
 def test_the_chart_has_a_point_for_each_result() -> None:
     overload = Result("overload", "aiohttp", "goodput", 0, "C", {"topology": "one-worker", "scenario": "5"})
     growth = Result("growth", OURS, "emulated_capacity_per_s", 15, "1/s", {"shape": "one-copy-4"})

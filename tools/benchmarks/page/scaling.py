@@ -11,6 +11,7 @@ CRITICAL_MS = Target(high=500)
 FIRST_TOKEN_MS = Target(high=1_500)
 NEW_CAPACITY_S = Target(high=60)
 UTILIZATION_PERCENT = Target(low=60, high=80)
+LOAD_LABELS = {"chat": "Chat", "compute": "Tasks that compute"}
 GOODPUT_MIN = {"5": 0.85, "10": 0.7, "retry": 0.7, "fresh": 0.85}
 GROWTH_MIN = {"one-copy-2": 1.7, "one-copy-4": 3, "three-copies-6": 1.6}
 LOAD_MULTIPLES = ("1", "2", "5", "10")
@@ -29,8 +30,8 @@ def objectives(run: Selection) -> str:
     """Judge the run by the specification's objectives."""
     scaling = run.benchmark("scaling")
     p0_ms = run.benchmark("overload").highest("p0_ms", of="p99")
-    new_capacity_s = scaling.value("new_capacity_s")
-    utilization = scaling.value("utilization_percent", phase="steady")
+    new_capacity_s = _worst_load(scaling, "enough_instances_s", best=0)
+    utilization = _worst_load(scaling, "steady_utilization_percent", best=70)
     rows = [
         [
             "Horizontal scaling",
@@ -53,17 +54,25 @@ def objectives(run: Selection) -> str:
         [
             "Autoscaling latency",
             "Under 60 s",
-            "[From a rise in chat until a new instance serves](#autoscaling), s",
+            "[From a rise until enough instances serve](#autoscaling), the worse of two loads, s",
             *_judge(new_capacity_s, NEW_CAPACITY_S),
         ],
         [
             "Utilization",
             "60 to 80 %",
-            "[An autoscaled pool under steady chat](#autoscaling), %",
+            "[An autoscaled pool in its steady state](#autoscaling), the worse of two loads, %",
             *_judge(utilization, UTILIZATION_PERCENT),
         ],
     ]
     return table(["Objective", "Target", "Measure", "Result", "Verdict"], rows)
+
+
+def _worst_load(scaling: Selection, metric: str, *, best: float) -> float | None:
+    """Return the value that is furthest from `best`, if every load has one."""
+    values = [value for load in LOAD_LABELS for value in scaling.values(metric, load=load)]
+    if len(values) < len(LOAD_LABELS):
+        return None
+    return max(values, key=lambda value: abs(value - best))
 
 
 def _judge(value: float | None, target: Target) -> tuple[str, str]:
@@ -148,34 +157,39 @@ def large_fleets(run: Selection) -> str:
     return table(["Protocol workers", "Requests", "Failed", "Unplanned elections", "Leader's CPU, % of a core"], rows)
 
 
-def chat_phases(run: Selection) -> str:
-    """Compare the autoscaled pool with the fixed ones."""
+def rises(run: Selection) -> str:
+    """Show how an autoscaled pool meets a rise, in a column for each load."""
+    loads = run.benchmark("scaling").by("load")
     rows = []
-    for phase, case in run.benchmark("scaling").by("phase").items():
-        prompt = case.where(of="within 2 s")
-        smallest = prompt.value("turns", "smallest")
-        offered = sum(case.values("turns", of="accepted") + case.values("turns", of="refused"))
-        autoscaled = cell(prompt.value("turns"), Target(low=smallest))
-        rows.append(
-            [phase.capitalize(), cell(offered), autoscaled, cell(smallest), cell(prompt.value("turns", "largest"))]
-        )
-    return table(["Phase", "Turns offered", "In time: autoscaled", "Smallest pool", "Largest pool"], rows)
+    for figures in zip(*map(_rise_figures, loads.values()), strict=True):
+        cells = [cell(each.value, each.target) for each in figures]
+        if any(cells):
+            rows.append([figures[0].label, *cells, str(figures[0].target)])
+    return table(["Measure", *(LOAD_LABELS[load] for load in loads), "Target"], rows)
+
+
+def _rise_figures(case: Selection) -> list[Figure]:
+    needed = case.value("instances_needed")
+    plan_error = difference(case.value("instances_planned"), needed)
+    return [
+        Figure("Instances needed at 70 %", needed),
+        Figure("From the rise until instances are started, s", case.value("scale_out_s")),
+        Figure("From the rise until enough serve, s", case.value("enough_instances_s"), NEW_CAPACITY_S),
+        Figure("Largest size over the need", ratio(case.value("instances_max"), needed), Target(high=1.35)),
+        Figure("Steady utilization, %", case.value("steady_utilization_percent"), UTILIZATION_PERCENT),
+        Figure("Planned instances less those needed", plan_error, Target(low=-1, high=1)),
+        Figure("Refused or late in the first two minutes, %", case.value("not_in_time_percent", during="rise")),
+        Figure("Refused or late afterwards, %", case.value("not_in_time_percent", during="steady state")),
+        Figure("Accepted requests that failed", case.value("failed"), ZERO),
+        Figure("Alerts firing", case.value("alerts_firing"), ZERO),
+    ]
 
 
 def autoscaling(run: Selection) -> str:
-    """Show the autoscaler's targets."""
+    """Show the autoscaler's other targets."""
     scaling = run.benchmark("scaling")
-    planned = scaling.value("instances_for_peak", by="capacity plan")
-    needed = scaling.value("instances_for_peak", by="utilization")
-    figures = [
-        Figure("From a rise in chat until a new instance serves, s", scaling.value("new_capacity_s"), NEW_CAPACITY_S),
-        Figure("The same after a step to twice the slots, s", scaling.value("reaction_s"), Target(high=20)),
-        Figure("Steady utilization, %", scaling.value("utilization_percent", phase="steady"), UTILIZATION_PERCENT),
-        Figure("Accepted turns that failed", scaling.total("turns", of="failed"), ZERO),
-        Figure("Alerts firing", scaling.highest("alerts_firing"), ZERO),
-        Figure("Alerts pending, which a longer run could fire", scaling.highest("alerts_pending"), ZERO),
-        Figure("Planned instances over those needed", ratio(planned, needed), Target(low=0.7, high=1.3)),
-    ]
+    reaction_s = scaling.value("reaction_s")
+    figures = [Figure("From a step to twice the named slots until an instance serves, s", reaction_s, Target(high=20))]
     for count, case in scaling.by("instances").items():
         figures += [
             Figure(
@@ -186,9 +200,10 @@ def autoscaling(run: Selection) -> str:
     return figure_table(figures)
 
 
-def traces(run: Selection) -> str:
-    """Compare the autoscaler with HPA, in a column for each trace."""
-    columns = {f"`{name}`": _trace_cells(name, case) for name, case in run.benchmark("scaling").by("trace").items()}
+def traces(run: Selection, *, pool: str | None) -> str:
+    """Compare the autoscaler with HPA, in a column for each trace. `pool` is "elastic", or None for named slots."""
+    cases = run.benchmark("scaling").where(pool=pool).by("trace")
+    columns = {f"`{name}`": _trace_cells(name, case) for name, case in cases.items()}
     labels = dict.fromkeys(label for cells in columns.values() for label in cells)
     rows = [[label, *(cells[label] for cells in columns.values())] for label in labels]
     return table(["Measure", *columns], rows)

@@ -9,24 +9,31 @@ from pathlib import Path
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.scaling.autoscaling.simulation.trace import read_trace
 from tools.benchmarks.result import OURS, Emit
-from tools.benchmarks.scaling import chat, forecast, limited_pool, policies, reaction
+from tools.benchmarks.scaling import forecast, limited_pool, policies, reaction, rise, summary
 from tools.benchmarks.scaling.leader_cost import measure_leader_cost
+from tools.benchmarks.scaling.loads import LOADS
 
-SYSTEMS = tuple(chat.POOLS)
-SCENARIOS = ("step", "chat")
+SCENARIOS = ("step", *LOADS)
 
 
-def run(emit: Emit, systems: Sequence[str] = SYSTEMS, scenarios: Sequence[str] = SCENARIOS) -> None:
-    """Take about three minutes for each pool. The campaign test_ring_growth.py lasts until a pool shrinks."""
-    if "step" in scenarios:
-        _measure_step(emit)
-    if "chat" not in scenarios:
-        return
-    if not limited_pool.can_limit_cpu():
-        print("tools/bench: skipping the chat scenario, which needs root and cgroups", file=sys.stderr)
-        return
-    for name in systems:
-        chat.measure(emit, name)
+def run(emit: Emit, scenarios: Sequence[str] = SCENARIOS) -> None:
+    """Take about eight minutes for each load. The campaign test_ring_growth.py lasts until a pool shrinks."""
+    _measure(emit, scenarios, duration_s=summary.SETTLING_S + summary.STEADY_S)
+
+
+def run_quick(emit: Emit, scenarios: Sequence[str] = SCENARIOS) -> None:
+    """Show only the rise, in about two minutes for each load."""
+    _measure(emit, scenarios, duration_s=summary.QUICK_S)
+
+
+def _measure(emit: Emit, scenarios: Sequence[str], *, duration_s: float) -> None:
+    for scenario in scenarios:
+        if scenario == "step":
+            _measure_step(emit)
+        elif limited_pool.can_limit_cpu():
+            summary.report(emit, scenario, rise.measure(scenario, duration_s=duration_s))
+        else:
+            print(f"tools/bench: skipping the {scenario} scenario, which needs root and cgroups", file=sys.stderr)
 
 
 def _measure_step(emit: Emit) -> None:

@@ -7,7 +7,7 @@ import signal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
@@ -16,28 +16,15 @@ from coordinator.features.scaling.provisioning.settings import ProvisionerSettin
 from coordinator.local.local_cluster import LocalCluster, wait_until
 from coordinator.local.machine import new_cluster
 from tools.benchmarks.turn.benchmark import scratch
+from tools.dev.environment import ROOT
 
-INSTANCE_CORES = 0.35
+INSTANCE_CORES = 0.3
 PERIOD_US = 10_000
 """With the default of 100 ms, an instance would be a fast machine that stalls, and not a slow one."""
 TIMEOUT_S = 120.0
 CGROUPS = Path("/sys/fs/cgroup")
-APP = "scaled_chat:app"
-APP_FILE = "app/scaled_chat.py"
-APP_SOURCE = """
-from worker_agent import App, Context
-
-app = App()
-
-@app.task(serial="thread", chat=True)
-async def ask(ctx: Context, message: str, max_tokens: int | None = None) -> str:
-    return (await ctx.llm.reply(max_tokens=max_tokens)).text
-
-# The shard worker has no quota. It serves only this pool, and the gateway.
-@app.task(pool="gateway")
-async def nothing() -> None:
-    pass
-"""
+APP = "tools.benchmarks.scaling.app:app"
+POOL = PoolScalingSettings("default")
 START_SCRIPT = """
 group="$POOL_CGROUP/$WORKER_AGENT_ID"
 mkdir "$group"
@@ -46,6 +33,9 @@ if [ -e "$group/cpu.max" ]; then
 else
     echo "$PERIOD_US" > "$group/cpu.cfs_period_us"
     echo "$QUOTA_US" > "$group/cpu.cfs_quota_us"
+fi
+if [ "$POOL_USAGE_CGROUP" != "$POOL_CGROUP" ]; then
+    echo $$ > "$POOL_USAGE_CGROUP/cgroup.procs"
 fi
 echo $$ > "$group/cgroup.procs"
 directory="$POOL_DIRECTORY/$WORKER_AGENT_ID"
@@ -73,12 +63,34 @@ def can_limit_cpu() -> bool:
     return os.access(_cpu_root(), os.W_OK)
 
 
+@dataclass(frozen=True, slots=True)
+class PoolGroup:
+    """The cgroup that holds one for each instance."""
+
+    directory: Path
+    usage_directory: Path
+    """Where their CPU time is counted. With cgroups v1, that can be another hierarchy."""
+
+    def count_instances(self) -> int:
+        """Return how many instances have a quota, including those that are starting or stopping."""
+        return len(list(self.directory.glob("*/cgroup.procs")))
+
+    def read_cpu_s(self) -> float:
+        """Return the CPU time of all instances so far."""
+        if not _is_v2():
+            return int((self.usage_directory / "cpuacct.usage").read_text()) / 1e9
+        counters = dict(line.split() for line in (self.usage_directory / "cpu.stat").read_text().splitlines())
+        return int(counters["usage_usec"]) / 1e6
+
+
 @contextmanager
-def _parent_group() -> Iterator[Path]:
+def _pool_group() -> Iterator[PoolGroup]:
     """Yield a new cgroup for those of the instances. At the end, kill whatever is in them."""
-    parent = _cpu_root() / f"fleet-bench-{os.getpid()}"
+    parent = _cpu_root().resolve() / f"fleet-bench-{os.getpid()}"
+    usage = parent if _is_v2() else (CGROUPS / "cpuacct").resolve() / parent.name
     parent.mkdir()
     try:
+        usage.mkdir(exist_ok=True)
         # The highest weight keeps other programs from taking an instance's share.
         if _is_v2():
             for each in (parent.parent, parent):
@@ -86,9 +98,9 @@ def _parent_group() -> Iterator[Path]:
             (parent / "cpu.weight").write_text("10000")
         else:
             (parent / "cpu.shares").write_text("262144")
-        yield parent
+        yield PoolGroup(parent, usage)
     finally:
-        wait_until(lambda: _try_to_remove(parent), TIMEOUT_S, "the instances have ended")
+        wait_until(lambda: _try_to_remove(parent) and _try_to_remove(usage), TIMEOUT_S, "the instances have ended")
 
 
 def _try_to_remove(parent: Path) -> bool:
@@ -100,9 +112,10 @@ def _try_to_remove(parent: Path) -> bool:
     return not parent.exists()
 
 
-def _provisioner(group: Path, directory: Path) -> ProvisionerSettings:
+def _provisioner(group: PoolGroup, directory: Path) -> ProvisionerSettings:
     variables = {
-        "POOL_CGROUP": str(group),
+        "POOL_CGROUP": str(group.directory),
+        "POOL_USAGE_CGROUP": str(group.usage_directory),
         "POOL_DIRECTORY": str(directory),
         "POOL_PYTHON": sys.executable,
         "PERIOD_US": str(PERIOD_US),
@@ -114,14 +127,14 @@ def _provisioner(group: Path, directory: Path) -> ProvisionerSettings:
         environment=tuple(variables.items()),
         start_command=("sh", "-ec", START_SCRIPT),
         stop_command=("sh", "-c", STOP_SCRIPT),
-        list_command=("find", str(group), "-mindepth", "1", "-type", "d", "-printf", r"%f\n"),
+        list_command=("find", str(group.directory), "-mindepth", "1", "-type", "d", "-printf", r"%f\n"),
     )
 
 
 @contextmanager
-def running(provider_url: str, pool: PoolScalingSettings) -> Iterator[LocalCluster]:
-    """Yield a cluster with the settings of `clusterctl serve`, once the pool has its smallest size."""
-    with scratch() as directory, _parent_group() as group:
+def running(provider_url: str) -> Iterator[tuple[LocalCluster, PoolGroup]]:
+    """Yield a cluster with the settings of `clusterctl serve`, once the autoscaled pool has its first instance."""
+    with scratch() as directory, _pool_group() as group:
 
         def configure(config: ClusterConfig) -> ClusterConfig:
             served = new_cluster()
@@ -130,14 +143,11 @@ def running(provider_url: str, pool: PoolScalingSettings) -> Iterator[LocalClust
                 masters=config.masters,
                 llm=replace(served.llm, base_url=provider_url),
                 workers=tuple(replace(each, app=APP, pools=("gateway",), gateway_tls=True) for each in config.workers),
-                scaling=ScalingSettings((pool,)),
+                scaling=ScalingSettings((POOL,)),
                 provisioner=_provisioner(group, directory),
             )
 
-        module = directory / APP_FILE
-        module.parent.mkdir()
-        module.write_text(APP_SOURCE)
-        os.environ["PYTHONPATH"] = str(module.parent)
+        os.environ["PYTHONPATH"] = str(ROOT)
         with LocalCluster(directory, masters=1, workers=1, change=configure) as cluster:
             cluster.start()
             cluster.wait_ready(TIMEOUT_S)
@@ -147,7 +157,7 @@ def running(provider_url: str, pool: PoolScalingSettings) -> Iterator[LocalClust
                 [status] = scaling.status().pools
                 if status.start_failures:
                     raise AssertionError(status.start_error)
-                return status.ready >= pool.instances_min
+                return status.ready > 0
 
-            wait_until(is_ready, TIMEOUT_S, "the pool has its instances")
-            yield cluster
+            wait_until(is_ready, TIMEOUT_S, "the pool has an instance")
+            yield cluster, group
