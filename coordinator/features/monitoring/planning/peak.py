@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
 
@@ -15,6 +15,9 @@ AROUND_MS = 10 * MINUTE_MS
 PEAK_SHARE = 0.8
 """The samples with this share of the busiest minute's load belong to the peak."""
 PEAK_SAMPLES_MIN = 3
+FULL_PERCENT = 90
+SAME_RATE_SHARE = 0.9
+"""Samples with this share of the peak's request rate show the same load."""
 _GROUP = ("plan_workers", "plan_cores", "plan_loop_percent", "plan_memory_percent")
 _SHARDS = ("shard_workers", "shard_copies", "plan_shard_percent")
 _COMMON = ("busy_slots", "total_instances", "loop_utilization", *_GROUP)
@@ -71,14 +74,31 @@ def read_peak(history: History, now_ms: int) -> Peak | None:
     # The newest minute may consist of one high sample.
     lasting_load = min(_load(minutes[busiest_ms]), loads[-PEAK_SAMPLES_MIN])
     times_ms = [at_ms for at_ms, values in cluster.items() if _load(values) > PEAK_SHARE * lasting_load]
+    pool_samples = read("pool", *around)
+    times_ms = _prefer_room(times_ms, cluster, pool_samples.values())
 
     def usage(close: Mapping[int, Values], by_minute: Mapping[int, Values]) -> Usage:
         peak = [close[at_ms] for at_ms in times_ms if at_ms in close]
         return Usage(peak=peak, day=[*close.values(), *by_minute.values()])
 
     pool_minutes = read("pool", *day)
-    pools = {name: usage(samples, pool_minutes[name]) for name, samples in read("pool", *around).items()}
+    pools = {name: usage(samples, pool_minutes[name]) for name, samples in pool_samples.items()}
     return Peak(cluster=usage(cluster, minutes), pools=pools)
+
+
+def _prefer_room(peak_ms: list[int], cluster: Mapping[int, Values], pools: Iterable[Mapping[int, Values]]) -> list[int]:
+    """If workers were full at the peak, return the times at which the same load had room, such as after a scale-out.
+
+    The most tasks run while the workers are full, because they slow each other down. But a full worker hides what the
+    load needs, and one that clears a backlog does more than that.
+    """
+    full_ms = {at_ms for pool in pools for at_ms, values in pool.items() if values["loop_utilization"] >= FULL_PERCENT}
+    if len(full_ms.intersection(peak_ms)) < len(peak_ms) / 2:
+        return peak_ms
+    rate_min = SAME_RATE_SHARE * median(cluster[at_ms]["request_rate"] for at_ms in peak_ms)
+    same_load_ms = [at_ms for at_ms, values in cluster.items() if _load(values) and values["request_rate"] >= rate_min]
+    with_room_ms = [at_ms for at_ms in same_load_ms if at_ms not in full_ms]
+    return with_room_ms if len(with_room_ms) >= PEAK_SAMPLES_MIN else peak_ms
 
 
 def _load(values: Values) -> float:

@@ -59,6 +59,16 @@ def plan(
 
 IDLE = minutes(3, users=0)
 PEAK = minutes(2, users=270, instances=5)
+CATCHING_UP = minutes(
+    1,
+    users=270,
+    instances=4,
+    busy_slots=600,
+    demand=900,
+    service_time=70_000,
+    loop_utilization=100,
+    plan_loop_percent=100,
+)
 DAYS = {
     "a short peak": IDLE + PEAK,
     "users who count as active after they left": IDLE + PEAK + minutes(5, users=10, active_users=270),
@@ -68,6 +78,7 @@ DAYS = {
     "a slow start": minutes(1, users=0, plan_loop_percent=100) + IDLE + minutes(2, users=20),
     "a deployment": IDLE + PEAK + minutes(1, users=270, instances=5, plan_loop_percent=100),
     "overload": IDLE + minutes(2, users=270, busy_slots=45, loop_utilization=100, plan_loop_percent=100),
+    "a backlog before the pool had grown": IDLE + CATCHING_UP + PEAK,
     "a provider that hung": IDLE + PEAK + minutes(5, users=40, busy_slots=500, slot_utilization=100),
 }
 
