@@ -46,7 +46,8 @@ from coordinator.features.cron.launches.retries import (
 )
 from coordinator.features.cron.launches.tracked_attempt import TrackedAttempt, ack_pending, attempt_phase, lost_reason
 from coordinator.features.cron.launches.worker_slots import WorkerSlots
-from coordinator.features.cron.machine.skipped import EDITED
+from coordinator.features.cron.machine.launches import is_unstarted
+from coordinator.features.cron.machine.skipped import EDITED, JOB_PAUSED
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged, LaunchKey
 from coordinator.features.cron.model import COMMIT_AHEAD_MS, CronJob, Launch, LaunchState
 from coordinator.features.cron.scheduler.commit_ahead import is_ahead, is_unscheduled, start_in_ms
@@ -256,24 +257,30 @@ class LaunchTracker:
         return actions
 
     def forget_job(self, at: Moment, job_id: str) -> list[Action]:
-        """Stop tracking a deleted job and withdraw its launches that are not yet due."""
+        """Stop tracking a deleted job and withdraw its launches that have not started."""
         keys = self._open.of_job(job_id)
-        early = [launch for key in keys if is_ahead(launch := LAUNCHES.of(self._state)[key], at.wall)]
+        launches = [LAUNCHES.of(self._state)[key] for key in keys]
         for key in keys:
             self._drop(key)
-        return [StopLaunch(it.worker, *it.key, it.attempt, "the job was deleted") for it in early]
+        actions: list[Action] = []
+        for launch in launches:
+            if launch.state is LaunchState.COMMITTED:
+                # One that is due may have started, or may still wait for its turn on the worker.
+                is_due = not is_ahead(launch, at.wall)
+                reason = "the job was deleted"
+                actions.append(StopLaunch(launch.worker, *launch.key, launch.attempt, reason, only_if_pending=is_due))
+        return actions
 
-    def recall_early(self, at: Moment, before: CronJob, after: CronJob) -> list[Action]:
-        """Take back the launches that were dispatched early, if the job was edited or has moved.
+    def recall(self, at: Moment, before: CronJob, after: CronJob) -> list[Action]:
+        """Take back the launches that have not started, if the job was edited or paused, or has moved.
 
-        The worker's report then counts as a decline, so the launch is dispatched again with the current definition.
+        The worker's report then counts as a decline. The launch is dispatched again with the current definition, or
+        cancelled if the job is paused.
         """
-        is_edited = before.spec != after.spec
-        reason = "the job was changed" if is_edited else "the job has moved"
         actions: list[Action] = []
         for launch in self.open_launches(after.id):
-            has_moved = before.owner != after.owner and launch.worker != after.owner
-            if is_ahead(launch, at.wall) and (is_edited or has_moved):
+            reason = _recall_reason(launch, at, before=before, after=after)
+            if reason:
                 actions.append(StopLaunch(launch.worker, *launch.key, launch.attempt, reason, only_if_pending=True))
         return actions
 
@@ -355,7 +362,7 @@ class LaunchTracker:
             return [build_ack(report, refusal), *self._reconcile_one(at, launch.key)]
         tracked.proposed = report
         if never_starts(launch, report):
-            next_worker = "" if launch.cancel_reason else self._next_worker(launch, job)
+            next_worker = "" if launch.cancel_reason or job.paused else self._next_worker(launch, job)
             self._slots.take(next_worker)
             return [self._propose(launch, commands.decline(report, next_worker))]
         will_retry = should_retry_result(job.spec, launch, LaunchState(report.message.state))
@@ -383,6 +390,8 @@ class LaunchTracker:
 
     def _assign(self, at: Moment, job: CronJob, launch: Launch) -> list[Action]:
         """Assign a WAITING launch to a worker, keep waiting, or abandon it at its start deadline."""
+        if job.paused and is_unstarted(launch):  # Its worker has given it back since the pause.
+            return [self._propose(launch, commands.cancel(launch, JOB_PAUSED))]
         key, tracked = launch.key, self._attempts[launch.key]
         if at.now < tracked.begin_at:
             self.timers.set(key, tracked.begin_at)
@@ -447,3 +456,16 @@ class LaunchTracker:
         self._starved.discard(key)
         self.timers.set(key, None)
         return self._attempts.pop(key, None)
+
+
+def _recall_reason(launch: Launch, at: Moment, *, before: CronJob, after: CronJob) -> str:
+    """Return why a change of its job takes a launch back from its worker, or ""."""
+    if launch.state is not LaunchState.COMMITTED or launch.cancel_reason:
+        return ""
+    if after.paused and not before.paused:
+        return "" if is_ahead(launch, at.wall) else JOB_PAUSED  # The state machine cancels an early one.
+    if before.spec != after.spec:
+        return "the job was changed"
+    if before.owner != after.owner and launch.worker != after.owner:
+        return "the job has moved"
+    return ""

@@ -186,13 +186,13 @@ def cancel_unstarted(draft: Draft, job_id: str, reason: str) -> None:
         launch = LAUNCHES.of(draft)[(job_id, scheduled_at_ms)]
         # No attempt starts before the due time, even if earlier attempts were lost.
         is_early = launch.due_ms > draft.time_ms
-        if launch.state is LaunchState.WAITING and (is_early or _is_unstarted(launch)):
+        if launch.state is LaunchState.WAITING and (is_early or is_unstarted(launch)):
             _cancel_waiting(draft, launch, reason)
         elif launch.state is LaunchState.COMMITTED and is_early and not launch.cancel_reason:
             put_launch(draft, replace(launch, cancel_reason=reason))
 
 
-def _is_unstarted(launch: Launch) -> bool:
+def is_unstarted(launch: Launch) -> bool:
     """Return whether a WAITING launch came from the schedule and has had no attempt, except declined ones."""
     return launch.attempts_counted == 0 and launch.trigger is LaunchTrigger.SCHEDULE
 
@@ -339,7 +339,7 @@ def decline_launch(draft: Draft, command: command_pb2.DeclineLaunch) -> None:
         ended = replace(declined, state=LaunchState.CANCELLED, reason=reason, finished_ms=draft.time_ms)
         put_launch(draft, ended)
         draft.record("launch", launch.job_id, f"cancelled at {_format_time(launch.scheduled_at_ms)}: {reason}")
-    elif _is_unstarted(declined) and (reason := pause_reason(draft, require_job(draft, launch.job_id))):
+    elif is_unstarted(declined) and (reason := pause_reason(draft, require_job(draft, launch.job_id))):
         _cancel_waiting(draft, declined, reason)
     elif command.next_worker:
         draft.node(command.next_worker)

@@ -264,9 +264,10 @@ class CronControl:
                         touched[job.id] = None
                     if before is not None and after is None:
                         actions += self._launches.forget_job(at, before.id)
-                    elif before is not None and after is not None and affects_launches(before, after):
-                        freed.append(after.id)
-                        actions += self._launches.recall_early(at, before, after)
+                    elif before is not None and after is not None:
+                        actions += self._launches.recall(at, before, after)
+                        if affects_launches(before, after):
+                            freed.append(after.id)
                 case NodeChanged():
                     workers_changed = True
                 case SettingsChanged():

@@ -119,7 +119,7 @@ def test_the_most_urgent_job_gets_the_last_slot_though_it_is_committed_later() -
 
 @pytest.mark.parametrize("everything", [False, True])
 def test_pause_withdraws_launches_that_are_not_yet_due(everything: bool) -> None:
-    """The worker is told not to start it; a due but unconfirmed launch continues."""
+    """The worker is told not to start it; a due launch that may have started is not stopped."""
     harness = leading(overlap=OverlapPolicy.ALLOW)
     harness.advance(1.1)
     assert harness.event_log() == [(1, "COMMITTED"), (2, "COMMITTED")]
@@ -129,7 +129,8 @@ def test_pause_withdraws_launches_that_are_not_yet_due(everything: bool) -> None
     else:
         harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=True))
     reason = "all jobs were paused" if everything else "the job was paused"
-    assert harness.stops == [StopLaunch("w1", "tick", harness.launch(2).scheduled_at_ms, 1, reason)]
+    unconditional = [stop for stop in harness.stops if not stop.only_if_pending]
+    assert unconditional == [StopLaunch("w1", "tick", harness.launch(2).scheduled_at_ms, 1, reason)]
     harness.report("w1", report_of(harness.launch(2), LaunchState.CANCELLED))
     assert harness.event_log() == [(1, "COMMITTED"), (2, "CANCELLED")]
 
@@ -197,12 +198,32 @@ def test_a_launch_that_started_before_its_recall_runs_once() -> None:
     assert (harness.launch(1).state, len(harness.orders)) == (LaunchState.SUCCEEDED, 1)
 
 
-def test_an_edit_leaves_a_launch_that_is_already_due() -> None:
+def test_an_edit_recalls_a_due_launch_only_if_it_is_still_held() -> None:
     """It may be running."""
     harness = leading()
     harness.advance(0.6)
     _edit(harness, schedule="0 0 1 1 *")
-    assert (harness.stops, harness.launch(1).cancel_reason) == ([], "")
+    assert (harness.stops, harness.launch(1).cancel_reason) == ([_recall_of(harness, "the job was changed")], "")
+
+
+def test_a_deletion_withdraws_a_due_launch_that_is_still_held() -> None:
+    """In a burst, it waits for its turn on the worker."""
+    harness = leading()
+    harness.advance(0.6)
+    recall = _recall_of(harness, "the job was deleted")
+    harness.accept(delete_job=command_pb2.DeleteJob(job_id="tick"))
+    assert harness.stops == [recall]
+
+
+def test_a_pause_cancels_a_due_launch_that_is_still_held() -> None:
+    """It is not sent to another worker."""
+    harness = leading()
+    harness.advance(0.6)
+    harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=True))
+    assert harness.stops == [_recall_of(harness, "the job was paused")]
+    harness.report("w1", report_of(harness.launch(1), LaunchState.CANCELLED))
+    harness.advance(1.0)
+    assert (harness.event_log(), len(harness.orders)) == ([(1, "CANCELLED")], 1)
 
 
 def test_a_time_that_has_left_the_schedule_is_cancelled() -> None:
