@@ -5,7 +5,7 @@ writes would come too late, because a rebalance of small shards is over within a
 traffic therefore takes part in one copy at a time, and then rests `REST_FACTOR` times as long as that copy took.
 The later phases of a move are not counted, because they mostly wait for messages.
 
-- A worker that refuses turns or requests does not rest. It needs the relief that the moves bring.
+- A move waits for no rest if either of its workers refuses turns or requests. They need the relief that it brings.
 - Drains do not rest, because an operator is waiting.
 - Repairs are never throttled: redundancy matters more than latency.
 """
@@ -22,7 +22,7 @@ from coordinator.core.machine.state import State
 from coordinator.core.placement.plan import PlannedMove, copy_sender
 
 REST_FACTOR = 2
-"""Copies then take a third of a worker's time, so the median write meets none."""
+"""Short copies then take a third of a worker's time, so the median write meets none."""
 REST_S_MAX = 1.0
 LATENCY_MS_MAX = 250.0
 """The mean write latency above which the status warns of a worker that throttles moves."""
@@ -40,12 +40,12 @@ class _Worker:
     throttled_at: Monotonic | None = None
     """When it last kept a move from starting."""
 
-    def may_copy(self, now: Monotonic, kind: MoveKind) -> bool:
+    def may_copy(self, now: Monotonic, kind: MoveKind, *, brings_relief: bool) -> bool:
         if kind is MoveKind.REPAIR or not self.write_ms:
             return True
         if self.copying_since is not None:
             return False
-        if kind is MoveKind.DRAIN or self.is_overloaded:
+        if kind is MoveKind.DRAIN or brings_relief:
             return True
         return self.rests_until is None or now >= self.rests_until
 
@@ -97,7 +97,9 @@ class MoveThrottle:
         shard = state.shards.get(move.shard_id)
         sender = shard.primary if shard is not None and shard.primary else move.sender
         names = (move.target, sender)
-        busy = [worker for worker in map(self._worker, names) if not worker.may_copy(now, move.kind)]
+        workers = [self._worker(name) for name in names]
+        brings_relief = any(worker.is_overloaded for worker in workers)
+        busy = [worker for worker in workers if not worker.may_copy(now, move.kind, brings_relief=brings_relief)]
         for worker in busy:
             worker.throttled_at = now
             if worker.copying_since is None:

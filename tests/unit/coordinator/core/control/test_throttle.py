@@ -90,6 +90,14 @@ def test_drains_and_overloaded_workers_do_not_rest(metrics: NodeMetrics, kind: M
     assert started(throttle, 100.25, moves) == [1]
 
 
+def test_a_new_worker_does_not_rest_while_it_relieves_an_overloaded_one() -> None:
+    """It has writes as soon as it has its first shard."""
+    throttle = throttle_with(NodeMetrics(write_ms=3.0, refuses_turns=True))
+    throttle.take("w2", WRITING)
+    assert started(throttle, 100.0, [move(1, "w1", "w2")]) == [1]
+    assert started(throttle, 100.25, [move(2, "w1", "w2")]) == [2]
+
+
 def test_status_explains_why_moves_are_throttled() -> None:
     """`clusterctl status` names a worker with slow writes, and their latency, while it blocks moves."""
     throttle = throttle_with(NodeMetrics(write_ms=312.0))
