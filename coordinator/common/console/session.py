@@ -130,7 +130,9 @@ class Command(click.Command):
             root = parent.find_root() if parent is not None else None
             if root is None or not any(error.option_name in option.opts for option in root.command.params):
                 raise
-            place = f"{root.info_name} {error.option_name} ... {info_name}"
+            assert parent is not None
+            command = f"{parent.command_path} {info_name}".removeprefix(f"{root.command_path} ")
+            place = f"{root.info_name} {error.option_name} ... {command}"
             raise click.UsageError(f"{error.option_name} goes before the command: {place}", error.ctx) from None
 
     def get_short_help_str(self, limit: int = 45) -> str:

@@ -78,7 +78,7 @@ CHART_FORMATS = (".png", ".svg", ".pdf")
     type=click.FloatRange(0.000_001, DAY_S),
     help=f"CPU time of one task (default: {DEFAULT_TASKS_EACH} running tasks, or the --slots, fill an instance).",
 )
-@click.option("--cores", type=click.FloatRange(0.01, 1_024), default=1.0, help="Cores that an instance can use.")
+@click.option("--cores", type=click.FloatRange(0.01, 1_024), help="Cores that an instance can use (default: 1).")
 @click.option(
     "--plot",
     type=click.Path(dir_okay=False, path_type=Path),
@@ -104,7 +104,7 @@ def simulate(
     startup_s: int,
     service_s: float,
     cpu_s: float | None,
-    cores: float,
+    cores: float | None,
     plot: Path | None,
 ) -> None:
     """Compare scaling policies on a recorded load, without a cluster.
@@ -125,6 +125,9 @@ def simulate(
     with requires_extra("server", "the simulation"):
         from coordinator.features.scaling.autoscaling.simulation.forecasts import simulate_forecasts
 
+    if cores and cpu_s is None:
+        raise click.UsageError("--cores needs --cpu-s, which says how many tasks fill them")
+    cores = cores or 1.0
     if math.isnan(service_s + cores + (cpu_s or 0) + (peak or 0)):
         raise click.UsageError("--peak, --service-s, --cpu-s and --cores must be numbers")
     sla_s = CLASSES[parse_priority(priority)].sla_s
@@ -169,6 +172,10 @@ def _count_tasks_by_cpu(*, slots: int | None, service_s: float, cpu_s: float | N
     """Return how many running tasks use up an instance's cores."""
     if cpu_s is None:
         return slots or DEFAULT_TASKS_EACH
+    if cpu_s > cores * service_s:
+        raise click.UsageError(
+            f"a task of {service_s:g} s cannot use {cpu_s:g} s of CPU time on {cores:g} cores; check --service-s"
+        )
     tasks = round(cores * service_s / cpu_s, 9)  # A rounding error must not refuse slots that just fit.
     if slots and slots > tasks:
         raise click.UsageError(

@@ -163,6 +163,19 @@ def test_simulate_sizes_an_elastic_pool_by_cpu_time(path: Path, capsys: pytest.C
     assert "80 such tasks use up an instance's cores" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [(["--cores", "2"], "--cores needs --cpu-s"), (["--service-s", "0.5", "--cpu-s", "5"], "cannot use 5 s")],
+)
+def test_simulate_refuses_a_cpu_time_that_is_missing_or_impossible(
+    path: Path, capsys: pytest.CaptureFixture[str], options: list[str], problem: str
+) -> None:
+    """Either would give a wrong size without a word."""
+    path.write_text("0,280\n600,280\n")
+    assert main.run(["scale", "simulate", str(path), *options]) == 2
+    assert problem in capsys.readouterr().err
+
+
 def test_simulate_warns_about_metrics_that_it_lacks(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Only a configured rule that needs such a metric is reported."""
     path.write_text("0,1\n60,2\n")
