@@ -86,6 +86,9 @@ async def _measure(cluster: LocalCluster, group: PoolGroup, *, load: str, durati
             _watch(client, group, risen_s=risen_s, duration_s=duration_s),
         )
         plan = await client.metrics.plan(USERS, peak_factor=1)
+        for pool in (await client.scaling.history(POOL.name)).pools:
+            for decision in pool.decisions:
+                print(f"{decision.before} to {decision.after}, {decision.rule}: {decision.reason}", file=sys.stderr)
         print(f"{plan.answer} {plan.basis}", file=sys.stderr)
     return Recording(
         duration_s=duration_s,

@@ -34,6 +34,8 @@ Outcome = Remediate | str
 HOST_FULL_PERCENT = 90
 _WAS_BLOCKED = parse("max(scale_out_blocked, 1m) > 0", "pool")
 """A busy shard worker dips below the threshold now and then. A remedy that is due must not use such a moment."""
+_HAS_ROOM = parse("elastic_instances > 0 and avg(app_utilization, 30s) < 90", "pool")
+"""A bottleneck clears only some time after its cause. The autoscaler has often added enough instances by then."""
 _ALL_OFF = CacheSwitches()
 _USAGE = {CPU.name: "cpu_percent", MEMORY.name: "memory_percent"}
 
@@ -123,6 +125,9 @@ class _Planner:
             return "the pool's tasks hang"
         if values["scale_out_blocked"] or self._metrics.evaluate(_WAS_BLOCKED, Subject("pool", pool)):
             return "another instance would share the same busy cores or shard worker"
+        if cause.signature == CPU.name and settings.is_tracking:
+            if self._metrics.evaluate(_HAS_ROOM, Subject("pool", pool)):
+                return "the pool has room, and the autoscaler follows its utilization"
         if cause.signature == GPT.name:
             # A few tasks may wait for one user's key or one tool, while the others do need instances.
             in_outage = values.get("throttled_slots", 0) + values.get("tasks_throttled", 0)
