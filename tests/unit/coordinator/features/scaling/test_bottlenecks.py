@@ -234,6 +234,16 @@ def test_a_useless_scale_out_is_withheld(values: dict[str, float], reason: str) 
     assert reason in fleet.found[0].withheld[0]
 
 
+@pytest.mark.parametrize(("utilization", "size"), [(70, 2), (95, 3)])
+def test_a_saturated_instance_grows_an_elastic_pool_only_if_that_is_full(utilization: int, size: int) -> None:
+    """After a rise, the first instance's bottleneck outlasts the arrival of the others."""
+    fleet = Fleet()
+    fleet.data[POOL] |= {"elastic_instances": 2, "app_utilization": utilization}
+    fleet.data[W1] |= CPU
+    fleet.wait(60)
+    assert fleet.desired() == size
+
+
 def test_the_heaviest_instance_is_replaced_alone() -> None:
     """Nothing happens while the pool is paused, and a second replacement waits for the first."""
     fleet, rows = Fleet(), [Instance(name, "gpt", Phase.READY, 1).to_proto() for name in ("w1", "w2")]
