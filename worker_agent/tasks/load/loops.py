@@ -60,7 +60,7 @@ class LoopUse:
         own_s = busy_s - (runnable_s - cpu_s)
         weight = 1 - math.exp(-elapsed_s / SMOOTHING_S)
         self.busy_share = min(1.0, self.busy_share + weight * (busy_s / elapsed_s - self.busy_share))
-        self.own_share += weight * (own_s / elapsed_s - self.own_share)
+        self.own_share = min(1.0, self.own_share + weight * (own_s / elapsed_s - self.own_share))
         self.cores += weight * (cpu_s / elapsed_s - self.cores)
         self._times = times
         self._measured_s = now_s

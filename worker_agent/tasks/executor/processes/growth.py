@@ -37,15 +37,19 @@ class ProcessLoad(NamedTuple):
 
 
 class Growth:
-    """Decides from their load when to add or remove a shared handler process. Call `observe` every few seconds."""
+    """Decides from their load when to add or remove a shared handler process. Call `observe` often while tasks run."""
 
     def __init__(self, cores: float) -> None:
         self.processes_max = max(1, math.floor(cores))
+        self._observed_s = -math.inf
         self._busy_since_s = math.inf
         self._calm_since_s = math.inf
 
     def observe(self, loads: Sequence[ProcessLoad], now_s: float, *, has_backlog: bool = False) -> None:
         """Record a load sample of each process. `has_backlog` means that background tasks are waiting to start."""
+        if now_s - self._observed_s > BUSY_S:  # The worker itself got no CPU time, so it knows nothing of the meantime.
+            self._busy_since_s = math.inf
+        self._observed_s = now_s
         busy_share = RESTING_BUSY_SHARE if has_backlog else BUSY_SHARE
         busy_loops = sum(each.busy_share for each in loads)
         attempts = sum(each.attempts for each in loads)

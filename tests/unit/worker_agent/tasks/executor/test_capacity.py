@@ -185,6 +185,13 @@ def test_a_process_is_added_only_if_it_helps(
     assert growth.wants_more(loads, BUSY_S, available_bytes) == grows
 
 
+def test_a_stall_of_the_worker_is_no_time_for_which_its_process_was_busy() -> None:
+    growth = Growth(4)
+    growth.observe([BUSY], now_s=0)
+    growth.observe([BUSY], now_s=15)
+    assert not growth.wants_more([BUSY], 15, available_bytes=1 << 40)
+
+
 @pytest.mark.parametrize("has_backlog", [False, True])
 def test_background_tasks_that_are_held_back_get_another_process(has_backlog: bool) -> None:
     growth = Growth(4)
