@@ -14,8 +14,6 @@ from pathlib import Path
 
 import psutil
 
-from worker_agent.common.process import tree
-
 BACKGROUND_NICE = 10
 """A ninth of the normal share of CPU time. At 19 it is a seventieth, and a busy machine stalls a worker for a lease."""
 HANDLER_NICE = 4
@@ -28,7 +26,9 @@ def lower_priority() -> None:
     """Raise the nice value of this process and its descendants to `BACKGROUND_NICE`. Later children inherit it."""
     if sys.platform != "linux":  # On Windows, a lower priority class gets almost no time on a busy machine.
         return
-    for process in (psutil.Process(), *tree.descendants()):
+    own = psutil.Process()
+    # tree.py would miss a child that is just being started. This scan happens only once.
+    for process in (own, *own.children(recursive=True)):
         with suppress(psutil.Error):
             for thread in process.threads():  # Linux has a nice value per thread.
                 with suppress(OSError):
