@@ -650,7 +650,7 @@ class WorkerAgent:
             output_bytes=self._launcher.outputs.stored_bytes,
             reports_pending=len(self._launcher.pending_reports()),
             jobs_owned=self._assignments.jobs_owned,
-            jobs_backed=self._assignments.jobs_backed,
+            jobs_standing_by=self._assignments.jobs_standing_by,
             jobs_failing=frozenset(self._launch_stats.failing),
             replicas_by_role=Counter(view.role for view in self._assignments.views),
             shards_by_state=Counter(shard.state for shard in shards),

@@ -1529,7 +1529,7 @@ class CronJob(Record, proto="types.CronJob"):
     """The definition."""
     owner: str = ""
     """Worker that launches it; empty while no worker can."""
-    backups: Sequence[str] = field(default_factory=list)
+    standbys: Sequence[str] = field(default_factory=list)
     """Workers that take over, in this order."""
     paused: bool = False
     """True while it is paused."""
@@ -3105,10 +3105,10 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     turn_position: int = 0
     """The position of its turn's message. An event that is part of no turn has its own position here."""
     superseded_by: int = 0
-    """The position of the rewind or reset that has superseded it; 0 if it is visible. A follower gets each event
+    """The position of the rewind or reset that has superseded it; 0 if it is visible. A subscriber gets each event
     as it was stored, and must apply the `covers` of later rewinds and resets itself."""
     is_refused: bool = False
-    """Its turn has a "refusal". A read sets this, so a follower does not get it."""
+    """Its turn has a "refusal". A read sets this, so a subscriber does not get it."""
     is_automatic: bool = False
     """On "refusal": no guard has asked for it. The turn has failed or was stopped while it was unchecked."""
     verdict: GuardVerdict = field(default_factory=GuardVerdict._absent)

@@ -64,7 +64,7 @@ SECTIONS = {
     "Machines and shards": (
         "machines", "nodes", "masters", "shards", "moves", "rebalance", "backup", "restore", "resume", "wait",
     ),
-    "Installation and access": ("serve", "init", "config", "certs", "tokens", "lb", "service", "completion"),
+    "Installation and access": ("serve", "init", "config", "certs", "tokens", "lb", "windows", "completion"),
 }  # fmt: skip
 """The order of `clusterctl --help`."""
 

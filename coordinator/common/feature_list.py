@@ -295,8 +295,8 @@ FEATURES: tuple[Feature, ...] = (
         "windows",
         commands=(
             CliCommand(
-                "service",
-                "coordinator.windows.cli.commands:service",
+                "windows",
+                "coordinator.windows.cli.commands:windows",
                 "Install and control Windows services on this machine.",
             ),
         ),

@@ -105,11 +105,11 @@ class EndToEndCheck:
         return f"{len(locations):,} keys at {rate:,.0f}/s; primaries: {primaries}\n{_format_balance(locations, 3)}"
 
     def assign_jobs(self) -> str:
-        """Verify that each example job has an owner and two distinct backups."""
+        """Verify that each example job has an owner and two distinct standbys."""
         expected = {spec.id: set(WORKERS) for spec in self._cluster.config.cron.jobs}
         _wait(
             "job assignment",
-            lambda: {name: {job.owner, *job.backups} for name, job in self._jobs().items()} == expected,
+            lambda: {name: {job.owner, *job.standbys} for name, job in self._jobs().items()} == expected,
         )
         return f"{len(expected)} jobs; owners: {_format_counts(job.owner for job in self._jobs().values())}"
 
@@ -317,7 +317,7 @@ STEPS: dict[str, Callable[[EndToEndCheck], str]] = {
     "a leader is elected": EndToEndCheck.elect_leader,
     "every shard has two replicas": EndToEndCheck.assign_shards,
     "every key maps to its shard": EndToEndCheck.locate_keys,
-    "every job has an owner and two backups": EndToEndCheck.assign_jobs,
+    "every job has an owner and two standbys": EndToEndCheck.assign_jobs,
     "a job due every second runs once a second": EndToEndCheck.run_job,
     "tasks begin to wait for approval": EndToEndCheck.begin_waits,
     "kill -9 of the leader: no launch is missed or repeated": EndToEndCheck.kill_leader,

@@ -62,10 +62,10 @@ commands = st.one_of(
     st.builds(lambda name: ("activate_node", command_pb2.ActivateNode(node_id=name)), names),
     st.builds(lambda name: ("drain_node", command_pb2.DrainNode(node_id=name)), names),
     st.builds(
-        lambda owner, backups: (
+        lambda owner, standbys: (
             "assign_jobs",
             command_pb2.AssignJobs(
-                assignments=[command_pb2.AssignJobs.Assignment(job_id="j", owner=owner, backups=backups)]
+                assignments=[command_pb2.AssignJobs.Assignment(job_id="j", owner=owner, standbys=standbys)]
             ),
         ),
         names,

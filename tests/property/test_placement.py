@@ -14,7 +14,7 @@ from coordinator.core.machine.state import State
 from coordinator.core.placement import PlannedMove, Planner, Ring, RingMember
 from coordinator.core.placement.shares import band_around, fair_shares
 from coordinator.features.cron.machine.tables import JOBS
-from coordinator.features.cron.placement import BACKUPS_PER_JOB, place_jobs
+from coordinator.features.cron.placement import STANDBYS_PER_JOB, place_jobs
 from tests.support.examples import examples
 from tests.support.fakes.placement import (
     NOW_MS,
@@ -242,7 +242,7 @@ def test_join_and_leave_move_a_near_minimal_number_of_replicas(
 @given(fleets(size_max=7), st.integers(0, 30), st.data())
 @MANY
 def test_job_placement_is_balanced_and_converges(fleet: list[Node], count: int, data: st.DataObject) -> None:
-    """Each job gets a distinct, eligible owner and backups, and job placement converges."""
+    """Each job gets a distinct, eligible owner and standbys, and job placement converges."""
     planner = Planner(SETTINGS)
     state = with_jobs(cluster(fleet), *(f"job_{number:02}" for number in range(count)))
     state = with_job_decisions(state, planner)
@@ -254,7 +254,7 @@ def test_job_placement_is_balanced_and_converges(fleet: list[Node], count: int, 
     assert place_jobs(planner, state) == []
     receiving = [node.id for node in state.nodes.values() if node.may_receive]
     for job in JOBS.of(state).values():
-        assert len({job.owner, *job.backups}) == 1 + len(job.backups)
+        assert len({job.owner, *job.standbys}) == 1 + len(job.standbys)
         if receiving:
             assert job.owner in receiving
-            assert len(job.backups) == min(BACKUPS_PER_JOB, len(receiving) - 1)
+            assert len(job.standbys) == min(STANDBYS_PER_JOB, len(receiving) - 1)

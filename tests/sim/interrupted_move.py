@@ -53,7 +53,7 @@ class Shape(enum.Enum):
 
     PRIMARY = "a primary's"
     """From A to B, for balance."""
-    BACKUP = "a backup's"
+    SECONDARY = "a secondary's"
     """From R to B, for balance. There is no handoff."""
     REPAIR = "a repair"
     """B replaces R, which was dropped from the shard. Nothing is removed."""
@@ -243,7 +243,7 @@ class MovingWorld(World):
         match self.shape:
             case Shape.PRIMARY:
                 pass
-            case Shape.BACKUP:
+            case Shape.SECONDARY:
                 source = "R"
             case Shape.REPAIR:
                 source, kind, epoch = "", MoveKind.REPAIR, epoch + 1

@@ -54,12 +54,12 @@ def start_cluster(seed: int, workers: int = 3, faults: Faults | None = None, rep
 
 @pytest.mark.parametrize("seed", range(5))
 def test_initial_placement_is_balanced_without_moves(seed: int) -> None:
-    """The first placement is balanced without any move, and every job gets an owner and backups."""
+    """The first placement is balanced without any move, and every job gets an owner and standbys."""
     world = start_cluster(seed)
     assert not world.state.ended_moves
     primaries = [shard.primary for shard in world.state.shards.values()]
     assert {primaries.count(name) for name in world.workers} == {8}
-    assert all(len(job.backups) == 2 for job in JOBS.of(world.state).values())
+    assert all(len(job.standbys) == 2 for job in JOBS.of(world.state).values())
     world.run_until(world.is_known, 5, "every worker holds what it shall hold")
 
 

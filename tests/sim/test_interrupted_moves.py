@@ -27,7 +27,7 @@ AWAY_S = (0.3, 3.0)
 """Downtime of a victim: too short to be suspected, and long enough to be declared down."""
 VICTIMS = ("A", "B", "leader")
 OTHER_VICTIMS = {
-    Shape.BACKUP: ("A", "B", "R", "leader"),
+    Shape.SECONDARY: ("A", "B", "R", "leader"),
     Shape.REPAIR: VICTIMS,
     Shape.TRANSFER: VICTIMS,
     Shape.DRAIN: VICTIMS,
@@ -66,7 +66,7 @@ KINDS = {
     "commit done",
 }
 COMMITS = {
-    Shape.BACKUP: ["commit copying", "commit removing", "commit done"],
+    Shape.SECONDARY: ["commit copying", "commit removing", "commit done"],
     Shape.REPAIR: ["commit copying", "commit done"],
     Shape.TRANSFER: ["commit handoff", "commit done"],
     Shape.DRAIN: ["commit copying", "commit handoff", "commit done"],
@@ -153,7 +153,7 @@ def test_move_survives_two_simultaneous_crashes(number: int, victims: tuple[str,
 
 @pytest.mark.parametrize("shape", COMMITS)
 def test_other_move_kinds_use_the_same_steps(shape: Shape) -> None:
-    """The other moves use the steps in `KINDS`. Only the removal of a backup needs an extra commit."""
+    """The other moves use the steps in `KINDS`. Only the removal of a secondary needs an extra commit."""
     steps = undisturbed(shape)
     # R may hear from B in the next epoch before it gets A's last heartbeat, and A's probe may overtake B's start.
     assert set(steps) <= KINDS | {"commit removing", "R to A: refuse", "B to A: refuse"}
@@ -162,7 +162,7 @@ def test_other_move_kinds_use_the_same_steps(shape: Shape) -> None:
 
 @pytest.mark.campaign
 def test_other_move_kinds_survive_a_crash(shape: Shape, cut: Cut) -> None:
-    """A backup's move, a repair, a transfer and a drain also survive a crash. A drain always empties A."""
+    """A secondary's move, a repair, a transfer and a drain also survive a crash. A drain always empties A."""
     play(table_seed(), cut, shape)
 
 

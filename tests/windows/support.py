@@ -49,11 +49,11 @@ def installed(service_id: str, *arguments: object, config: Path | None = None) -
     directory = Path(os.environ["PROGRAMDATA"], "FleetCoordinator", service_id)
     assert not directory.exists(), "the tests must not touch an existing installation"
     try:
-        clusterctl(*(["--config", config] if config else []), "service", "install", *arguments, "--start")
+        clusterctl(*(["--config", config] if config else []), "windows", "install", *arguments, "--start")
         yield directory
     finally:
         if service_id in manager.states():
-            clusterctl("service", "uninstall", service_id)
+            clusterctl("windows", "uninstall", service_id)
         for log in directory.glob("*.log"):
             print(log.read_text("utf-8")[-3_000:])  # noqa: T201  # pytest shows it after a failure.
         shutil.rmtree(directory, ignore_errors=True)

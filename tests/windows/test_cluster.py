@@ -74,27 +74,27 @@ def log_of(service_id: str) -> str:
 def test_a_stopping_master_service_transfers_leadership(cluster: LocalCluster, client: ClusterClient) -> None:
     """The service also reloads its configuration, and starts again."""
     cluster.wait_rejoined("m3")
-    clusterctl("service", "reload", "m3")
+    clusterctl("windows", "reload", "m3")
     wait_until(lambda: "SIGHUP: reloaded" in log_of("m3"), "m3 reloads")
     make_leader(cluster, client, "m3")
-    clusterctl("service", "stop", "m3")
+    clusterctl("windows", "stop", "m3")
     assert "lost leadership" in log_of("m3").partition("__main__: stopping")[2]
     assert "leadership transfer failed" not in log_of("m3")
     cluster.wait_leader(other_than="m3")
-    clusterctl("service", "start", "m3")
+    clusterctl("windows", "start", "m3")
 
 
 def test_a_stopping_worker_service_hands_off_its_shards(client: ClusterClient) -> None:
     """The conversation continues on the other worker."""
     wait_until(lambda: any(each.primary == "w2" for each in client.shards.list().shards), "w2 is a primary")
     assert chat(client, "bob").startswith("Message 1:")
-    assert run(["service", "install", "worker", "--id", "w2"]) == 1
+    assert run(["windows", "install", "worker", "--id", "w2"]) == 1
     wait_until(lambda: all(len(each.in_sync) == 2 for each in client.shards.list().shards), "w1 is in sync")
-    clusterctl("service", "stop", "w2")
+    clusterctl("windows", "stop", "w2")
     assert "worker w2 ended: left" in log_of("w2")
     assert {shard.primary for shard in client.shards.list().shards} == {"w1"}
     assert chat(client, "bob").startswith("Message 2:")
-    clusterctl("service", "start", "w2")
+    clusterctl("windows", "start", "w2")
     wait_until(lambda: log_of("w2").count("worker w2 ready") == 2, "w2 restarts")
 
 
@@ -145,6 +145,6 @@ def test_a_conversation_survives_failover(cluster: LocalCluster, client: Cluster
     cluster.kill("w1")
     cluster.wait_leader(other_than="m1")
     assert chat(client, user).startswith("Message 2:")
-    clusterctl("service", "stop", "w2")
+    clusterctl("windows", "stop", "w2")
     assert not cluster.stop(["m2"])
     assert cluster.process("m2").exit_status == 0

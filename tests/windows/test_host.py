@@ -51,9 +51,9 @@ def test_controls_become_signals(log: Path) -> None:
     """A daemon that ignores the stop is killed after its timeout. Repeating a command is harmless."""
     daemon, _ = wait_started(log)
     manager.start(ID)
-    clusterctl("service", "reload", ID)
+    clusterctl("windows", "reload", ID)
     for _ in range(2):
-        clusterctl("service", "stop", ID)
+        clusterctl("windows", "stop", ID)
     wait_gone(daemon)
     expected = {"signal 1", "signal 15", "killing the process: it did not stop within 2 s"}
     assert set(log.read_text().splitlines()[1:]) == expected
@@ -67,7 +67,7 @@ def test_a_crash_ends_both_processes(log: Path, victim: int) -> None:
     for process_id in processes:
         wait_gone(process_id)
     manager.wait_while(ID, ("running",), WAIT_S)
-    clusterctl("service", "start", ID)
+    clusterctl("windows", "start", ID)
     wait_started(log, 2)
 
 

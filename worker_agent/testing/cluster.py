@@ -53,10 +53,10 @@ from worker_agent.tasks.owner.node import TaskNode
 from worker_agent.tasks.owner.requests import Recheck
 from worker_agent.tasks.owner.scheduler import Scheduler
 from worker_agent.tasks.owner.schedules import names_of
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.journal import read_arguments
 from worker_agent.tasks.owner.store.live import OwnerAttempt
 from worker_agent.tasks.owner.store.rows import LIVE, TASK
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.rpc.arguments.schema import find_problem
 from worker_agent.testing.shard import MemoryShard
 from worker_agent.testing.state import StateView
@@ -169,10 +169,10 @@ class MemoryCluster:
         self.driver.apply(self.owner.accept, submission)
         return submission.id
 
-    def find(self, task_id: str) -> tuple[Home, TaskRow]:
+    def find(self, task_id: str) -> tuple[Tenant, TaskRow]:
         """Return a task, or the current stage of a pipeline item. Raises TaskNotFound."""
-        home, row = self.owner.find(task_id)
-        return home, self.owner.table.current(home, row)
+        tenant, row = self.owner.find(task_id)
+        return tenant, self.owner.table.current(tenant, row)
 
     def recheck(self, task_id: str) -> None:
         """Make the owner look for a cycle in what a task waits for."""
@@ -192,8 +192,8 @@ class MemoryCluster:
 
     def schedules(self, user: str) -> dict[str, Schedule]:
         """Return a user's schedules by name."""
-        home = self.owner.home(user)
-        found = (decide.describe(self.owner.schedules.read_rows(home, name)) for name in names_of(home))
+        tenant = self.owner.tenant(user)
+        found = (decide.describe(self.owner.schedules.read_rows(tenant, name)) for name in names_of(tenant))
         return {each.name: Schedule.from_proto(user, each) for each in found if each.definition.task}
 
     def _check(self, submission: TaskSubmission) -> None:
@@ -281,7 +281,7 @@ class MemoryCluster:
             self.move_to(min(self._next_ms(), end_ms))
             await self.settle()
 
-    async def until_ended(self, task_id: str) -> tuple[Home, TaskRow]:
+    async def until_ended(self, task_id: str) -> tuple[Tenant, TaskRow]:
         """Jump to the next timer whenever all tasks wait, until a task has ended. Return what `find` does."""
         while True:
             is_quiet = await self.drain()

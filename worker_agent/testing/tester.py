@@ -69,8 +69,8 @@ from worker_agent.tasks.executor.attempt.state import Services
 from worker_agent.tasks.executor.owners.holder import Held
 from worker_agent.tasks.executor.residents import Residents
 from worker_agent.tasks.executor.waiting import FREE_ENTRIES
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.journal import read_arguments
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.testing.cluster import FOREVER_S, RESIDENT_MEMORY_MB, SLOTS, MemoryCluster
 from worker_agent.testing.process.local import LocalProcess
 from worker_agent.testing.process.transport import Transport
@@ -208,14 +208,14 @@ class AppTester:
         """
         decode, task_id = result_decoder(name), self._submit(name, arguments, user, task_id)
         try:
-            home, row = await self._cluster.until_ended(task_id)
+            tenant, row = await self._cluster.until_ended(task_id)
         except asyncio.CancelledError:
             stage_id = self._cluster.find(task_id)[1].task.id
             await self._stop(lambda each: each == stage_id, "`run` was cancelled")
             raise
         if row.task.state == task_pb2.TASK_STATE_FAILED and row.task.id in self._errors:
             raise self._errors[row.task.id]
-        return cast(Returned, self._decode(self._cluster.owner.queries.describe(home, row, task_id), decode))
+        return cast(Returned, self._decode(self._cluster.owner.queries.describe(tenant, row, task_id), decode))
 
     async def start(
         self, name: TaskFunction | str, arguments: Mapping[str, Any] | None = None, *, user: str = "", task_id: str = ""
@@ -282,13 +282,13 @@ class AppTester:
             account: The user's address at the service.
         """
         cluster = self._cluster
-        home = cluster.owner.home(user)
-        stored = cluster.owner.connections.read(home, connection.name)
+        tenant = cluster.owner.tenant(user)
+        stored = cluster.owner.connections.read(tenant, connection.name)
         info = ConnectionInfo(name=connection.name, account=account, scopes=connection.scopes)
         grant = OAuthGrant(info=info, client=OAuthClient(mcp_url=connection.mcp_url), access_token=access_token)
         row = ConnectionRow(revision=f"{stored.revision}+", grant=grant)
         write = ConnectionWrite(name=connection.name, expected_revision=stored.revision, row=row)
-        cluster.driver.apply(cluster.owner.connections.write, home, write)
+        cluster.driver.apply(cluster.owner.connections.write, tenant, write)
         await cluster.settle()
 
     def now(self) -> datetime:
@@ -390,7 +390,7 @@ class AppTester:
             thread: The thread's id.
         """
         owner = self._cluster.owner
-        page = owner.threads.read(owner.home(user), ThreadRange(thread=thread, before=position + 1, limit=1), Scope())
+        page = owner.threads.read(owner.tenant(user), ThreadRange(thread=thread, before=position + 1, limit=1), Scope())
         return await self._post(name, message_to_repeat(page, position), user=user, thread=thread, replaces=position)
 
     async def _post(
@@ -425,9 +425,9 @@ class AppTester:
             Refused: The thread does not exist.
         """
         owner = self._cluster.owner
-        home = owner.home(user)
-        head = owner.threads.get(home, thread, Scope())
-        self._cluster.driver.apply(owner.rewinds.request, home, head, ThreadRewind(is_reset=True), "")
+        tenant = owner.tenant(user)
+        head = owner.threads.get(tenant, thread, Scope())
+        self._cluster.driver.apply(owner.rewinds.request, tenant, head, ThreadRewind(is_reset=True), "")
         await self._cluster.settle()
 
     def transcript(self, thread: str, *, user: str, view: View = "all") -> Sequence[records.ThreadEvent]:
@@ -443,7 +443,7 @@ class AppTester:
         """
         owner = self._cluster.owner
         wanted = ThreadRange(thread=thread, limit=PAGE_EVENTS_MAX, view=view)
-        page = owner.threads.read(owner.home(user), wanted, Scope())
+        page = owner.threads.read(owner.tenant(user), wanted, Scope())
         return from_proto(records.ThreadPage, page).events
 
     def cancel(self, task_id: str) -> None:
@@ -482,8 +482,8 @@ class AppTester:
             TaskNotFound: The id is unknown.
         """
         decode = result_decoder(task)
-        home, row = await self._cluster.until_ended(task_id := self._ids.get(task_id, task_id))
-        return cast(Returned, self._decode(self._cluster.owner.queries.describe(home, row, task_id), decode))
+        tenant, row = await self._cluster.until_ended(task_id := self._ids.get(task_id, task_id))
+        return cast(Returned, self._decode(self._cluster.owner.queries.describe(tenant, row, task_id), decode))
 
     async def check_dependencies(self, timeout_s: float = 30) -> dict[str, str]:
         """Run the health checks. Return each one's error, or "" if it passed.
@@ -505,9 +505,9 @@ class AppTester:
         if label not in self._ids:
             task_id = cluster.submit(submission)
             return self._ids.setdefault(label, task_id) if label else task_id
-        home, first = cluster.owner.find(self._ids[label])
-        state = cluster.owner.table.current(home, first).task.state
-        if state in model.FINAL_STATES - model.REDRIVABLE_STATES or read_arguments(home, first) != text:
+        tenant, first = cluster.owner.find(self._ids[label])
+        state = cluster.owner.table.current(tenant, first).task.state
+        if state in model.FINAL_STATES - model.REDRIVABLE_STATES or read_arguments(tenant, first) != text:
             raise InvalidRequest(
                 f"cannot retry task {label!r}, whose state is {model.state_name(state)}; "
                 "repeat a task_id only after a failure, and with the same arguments"
@@ -519,7 +519,7 @@ class AppTester:
             cluster.driver.apply(cluster.owner.redrive, *self._find(label))
         return self._ids[label]
 
-    def _find(self, task_id: str) -> tuple[Home, TaskRow]:
+    def _find(self, task_id: str) -> tuple[Tenant, TaskRow]:
         return self._cluster.find(self._ids.get(task_id, task_id))
 
     def _decode(self, task: task_pb2.Task, decode: Callable[[str], Any] | None) -> Any:

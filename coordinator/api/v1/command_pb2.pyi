@@ -331,7 +331,7 @@ class Command(_message.Message):
 
     @_builtins.property
     def assign_jobs(self) -> Global___AssignJobs:
-        """Assigns owners and backups to jobs."""
+        """Assigns owners and standbys to jobs."""
 
     @_builtins.property
     def commit_launch(self) -> Global___CommitLaunch:
@@ -1695,25 +1695,25 @@ Global___SetJobPaused: _TypeAlias = SetJobPaused  # noqa: Y015
 
 @_typing.final
 class AssignJobs(_message.Message):
-    """Assigns owners and backups to jobs."""
+    """Assigns owners and standbys to jobs."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
     class Assignment(_message.Message):
-        """One job's owner and backups."""
+        """One job's owner and standbys."""
 
         DESCRIPTOR: _descriptor.Descriptor
 
         JOB_ID_FIELD_NUMBER: _builtins.int
         OWNER_FIELD_NUMBER: _builtins.int
-        BACKUPS_FIELD_NUMBER: _builtins.int
+        STANDBYS_FIELD_NUMBER: _builtins.int
         job_id: _builtins.str
         """The job."""
         owner: _builtins.str
         """Worker that launches it; empty for none."""
         @_builtins.property
-        def backups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        def standbys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
             """Workers that take over, in this order."""
 
         def __init__(
@@ -1721,11 +1721,11 @@ class AssignJobs(_message.Message):
             *,
             job_id: _builtins.str = ...,
             owner: _builtins.str = ...,
-            backups: _abc.Iterable[_builtins.str] | None = ...,
+            standbys: _abc.Iterable[_builtins.str] | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "job_id", b"job_id", "owner", b"owner"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["job_id", b"job_id", "owner", b"owner", "standbys", b"standbys"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -47,7 +47,7 @@ class ReplicationServiceServicer:
     """
 
     def Open(self, request_iterator, context):
-        """Carries a primary's requests and a backup's responses. The metadata names the cluster and both workers, and an empty
+        """Carries a primary's requests and a secondary's responses. The metadata names the cluster and both workers, and an empty
         response accepts the stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

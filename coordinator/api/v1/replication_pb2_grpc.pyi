@@ -34,7 +34,7 @@ class ReplicationServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ReplicationServiceAsyncStub: ...
     Open: _grpc.StreamStreamMultiCallable[_replication_pb2.ShardMessage, _replication_pb2.ShardMessage]
-    """Carries a primary's requests and a backup's responses. The metadata names the cluster and both workers, and an empty
+    """Carries a primary's requests and a secondary's responses. The metadata names the cluster and both workers, and an empty
     response accepts the stream.
     """
 
@@ -44,7 +44,7 @@ class ReplicationServiceAsyncStub(ReplicationServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Open: _aio.StreamStreamMultiCallable[_replication_pb2.ShardMessage, _replication_pb2.ShardMessage]  # type: ignore[assignment]
-    """Carries a primary's requests and a backup's responses. The metadata names the cluster and both workers, and an empty
+    """Carries a primary's requests and a secondary's responses. The metadata names the cluster and both workers, and an empty
     response accepts the stream.
     """
 
@@ -57,7 +57,7 @@ class ReplicationServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_replication_pb2.ShardMessage],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_replication_pb2.ShardMessage], _abc.AsyncIterator[_replication_pb2.ShardMessage]]:
-        """Carries a primary's requests and a backup's responses. The metadata names the cluster and both workers, and an empty
+        """Carries a primary's requests and a secondary's responses. The metadata names the cluster and both workers, and an empty
         response accepts the stream.
         """
 

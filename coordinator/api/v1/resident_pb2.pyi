@@ -55,7 +55,7 @@ class ResidentRow(_message.Message):
     failed_version: _builtins.str
     """The version of the app with which it last failed. A turn on another version wakes it at once."""
     counted_as: _builtins.str
-    """While it has failures: its key in the home's TaskTotals, from which dispatchers count the failing residents."""
+    """While it has failures: its key in the tenant's TaskTotals, from which dispatchers count the failing residents."""
     def __init__(
         self,
         *,

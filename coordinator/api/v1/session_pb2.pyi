@@ -1067,7 +1067,7 @@ class JobAssignment(_message.Message):
     job_id: _builtins.str
     """The job."""
     rank: _builtins.int
-    """0 for the owner, 1 for the first backup, and so on."""
+    """0 for the owner, 1 for the first standby, and so on."""
     def __init__(
         self,
         *,

@@ -121,11 +121,11 @@ class ThreadEvent(_message.Message):
     turn_position: _builtins.int
     """The position of its turn's message. An event that is part of no turn has its own position here."""
     superseded_by: _builtins.int
-    """The position of the rewind or reset that has superseded it; 0 if it is visible. A follower gets each event as it
+    """The position of the rewind or reset that has superseded it; 0 if it is visible. A subscriber gets each event as it
     was stored, and must apply the `covers` of later rewinds and resets itself.
     """
     is_refused: _builtins.bool
-    """Its turn has a "refusal". A read sets this, so a follower does not get it."""
+    """Its turn has a "refusal". A read sets this, so a subscriber does not get it."""
     is_automatic: _builtins.bool
     """On "refusal": no guard has asked for it. The turn has failed or was stopped while it was unchecked."""
     previous_summary: _builtins.int

@@ -911,7 +911,7 @@ class CronJob(_message.Message):
 
     SPEC_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
-    BACKUPS_FIELD_NUMBER: _builtins.int
+    STANDBYS_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     DECIDED_UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
@@ -944,7 +944,7 @@ class CronJob(_message.Message):
         """The definition."""
 
     @_builtins.property
-    def backups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    def standbys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Workers that take over, in this order."""
 
     @_builtins.property
@@ -956,7 +956,7 @@ class CronJob(_message.Message):
         *,
         spec: Global___CronJobSpec | None = ...,
         owner: _builtins.str = ...,
-        backups: _abc.Iterable[_builtins.str] | None = ...,
+        standbys: _abc.Iterable[_builtins.str] | None = ...,
         paused: _builtins.bool = ...,
         source: _builtins.str = ...,
         decided_until_unix_ms: _builtins.int = ...,
@@ -969,7 +969,7 @@ class CronJob(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "created_unix_ms", b"created_unix_ms", "decided_until_unix_ms", b"decided_until_unix_ms", "generation", b"generation", "owner", b"owner", "paused", b"paused", "reached_unix_ms", b"reached_unix_ms", "rewinds", b"rewinds", "skipped_intervals", b"skipped_intervals", "source", b"source", "spec", b"spec", "updated_unix_ms", b"updated_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_unix_ms", b"created_unix_ms", "decided_until_unix_ms", b"decided_until_unix_ms", "generation", b"generation", "owner", b"owner", "paused", b"paused", "reached_unix_ms", b"reached_unix_ms", "rewinds", b"rewinds", "skipped_intervals", b"skipped_intervals", "source", b"source", "spec", b"spec", "standbys", b"standbys", "updated_unix_ms", b"updated_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -124,7 +124,7 @@ def job_to_proto(job: CronJob) -> types_pb2.CronJob:
     return types_pb2.CronJob(
         spec=job_spec_to_proto(job.spec),
         owner=job.owner,
-        backups=job.backups,
+        standbys=job.standbys,
         paused=job.paused,
         source=job.source,
         decided_until_unix_ms=job.decided_until_ms,
@@ -150,7 +150,7 @@ def job_from_proto(message: types_pb2.CronJob) -> CronJob:
     return CronJob(
         spec=job_spec_from_proto(message.spec),
         owner=message.owner,
-        backups=tuple(message.backups),
+        standbys=tuple(message.standbys),
         paused=message.paused,
         source=message.source,
         decided_until_ms=WallMs(message.decided_until_unix_ms),

@@ -183,7 +183,7 @@ class CronJob:
 
     spec: CronJobSpec
     owner: str = ""
-    backups: tuple[str, ...] = ()
+    standbys: tuple[str, ...] = ()
     paused: bool = False
     source: str = "api"
     decided_until_ms: WallMs = UNSET_MS

@@ -1,4 +1,4 @@
-"""Assign an owner and backups to every job, and tell workers which jobs they hold."""
+"""Assign an owner and standbys to every job, and tell workers which jobs they hold."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _SUBJECT = "all"
 
 
 class OwnershipControl:
-    """Proposes new owners and backups when jobs, workers or settings change.
+    """Proposes new owners and standbys when jobs, workers or settings change.
 
     In a new cluster it waits until all shards are assigned, so that workers that start together share the jobs.
     """
@@ -90,8 +90,8 @@ class OwnershipControl:
             return Reaction()
         self._round = None
         assignments = [
-            command_pb2.AssignJobs.Assignment(job_id=job_id, owner=owner, backups=backups)
-            for job_id, owner, backups in placed.result()[:ASSIGNMENTS_MAX]
+            command_pb2.AssignJobs.Assignment(job_id=job_id, owner=owner, standbys=standbys)
+            for job_id, owner, standbys in placed.result()[:ASSIGNMENTS_MAX]
         ]
         if not assignments:
             return Reaction((), self._due)
@@ -111,7 +111,7 @@ def _affects_placement(change: Change) -> bool:
 
 
 def _job_inputs(job: CronJob | None) -> tuple[object, ...] | None:
-    return None if job is None else (job.owner, job.backups, job.spec.required_labels)
+    return None if job is None else (job.owner, job.standbys, job.spec.required_labels)
 
 
 class JobAssignments:
@@ -119,7 +119,7 @@ class JobAssignments:
 
     def __init__(self, state: State) -> None:
         self._ranks: dict[str, dict[str, int]] = {}
-        """Each worker's rank for its jobs, by worker id and then job id: 0 for the owner, from 1 for backups."""
+        """Each worker's rank for its jobs, by worker id and then job id: 0 for the owner, from 1 for standbys."""
         for job in JOBS.of(state).values():
             self.update(JobChanged(None, job))
 
@@ -144,6 +144,6 @@ class JobAssignments:
 
 
 def _ranks(job: CronJob | None) -> dict[str, int]:
-    """Return ranks by worker id: 0 for the owner, and from 1 for backups even if there is no owner."""
-    workers = () if job is None else (job.owner, *job.backups)
+    """Return ranks by worker id: 0 for the owner, and from 1 for standbys even if there is no owner."""
+    workers = () if job is None else (job.owner, *job.standbys)
     return {node_id: rank for rank, node_id in enumerate(workers) if node_id}

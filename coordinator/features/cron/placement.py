@@ -1,14 +1,14 @@
-"""Sticky placement of job owners and backups, using consistent hashing with bounded loads.
+"""Sticky placement of job owners and standbys, using consistent hashing with bounded loads.
 
 An owner keeps its jobs while it is eligible and within its load bound. If it is suspect, down, draining or removed, its
-first eligible backup takes over. A backup prepares nothing, because every dispatch carries the job's definition. It is
-chosen in advance so that a launch has somewhere to go before the next round of placement.
+first eligible standby takes over. A standby prepares nothing, because every dispatch carries the job's definition. It
+is chosen in advance so that a launch has somewhere to go before the next round of placement.
 
-A backup is replaced only when it is down, draining or removed; dispatch skips suspect backups anyway. Jobs carry no
+A standby is replaced only when it is down, draining or removed; dispatch skips suspect standbys anyway. Jobs carry no
 data, so a new worker immediately receives the jobs that exceed other owners' bounds.
 
-A job's owner and backups must have all its `required_labels`. Such a job leaves an overloaded owner only for a matching
-worker with spare capacity.
+A job's owner and standbys must have all its `required_labels`. Such a job leaves an overloaded owner only for a
+matching worker with spare capacity.
 
 While no matching worker is eligible, assignments do not change, so a returning owner keeps its jobs. A job whose labels
 match no worker has no owner.
@@ -29,12 +29,12 @@ from coordinator.features.cron.machine.tables import JOBS
 from coordinator.features.cron.model import CronJob
 
 JobAssignment = tuple[str, str, tuple[str, ...]]
-"""(job id, owner, backups in order of preference)."""
-BACKUPS_PER_JOB = 2
+"""(job id, owner, standbys in order of preference)."""
+STANDBYS_PER_JOB = 2
 
 
 def place_jobs(planner: Planner, state: State) -> list[JobAssignment]:
-    """Return (job id, owner, backups) for each job whose workers must change."""
+    """Return (job id, owner, standbys) for each job whose workers must change."""
     return JobPlacer(state, planner.get_ring).decide()
 
 
@@ -59,10 +59,10 @@ class JobPlacer:
         self._paused = state.settings.rebalance_paused
         weights = [member.weight for member in self._members.values()]
         self._owned: Counter[str] = Counter()
-        self._backed: Counter[str] = Counter()
+        self._standby_jobs: Counter[str] = Counter()
         self._owned_max = self._bounds(weights, len(self._jobs))
-        backups = sum(self._backups_wanted(job) for job in self._jobs)
-        self._backed_max = self._bounds(weights, backups)
+        standbys = sum(self._standbys_wanted(job) for job in self._jobs)
+        self._standby_jobs_max = self._bounds(weights, standbys)
 
     def _bounds(self, weights: list[float], total: int) -> dict[str, int]:
         shares = divide_by_weight(weights, [float(max(total, 1))] * len(weights), float(total)) if weights else []
@@ -72,8 +72,8 @@ class JobPlacer:
         """Return the ids of the workers that may run jobs, are not draining and have the job's required labels."""
         return self._labelled[job.spec.required_labels]
 
-    def _backups_wanted(self, job: CronJob) -> int:
-        return min(BACKUPS_PER_JOB, max(0, len(self._eligible(job)) - 1))
+    def _standbys_wanted(self, job: CronJob) -> int:
+        return min(STANDBYS_PER_JOB, max(0, len(self._eligible(job)) - 1))
 
     def decide(self) -> list[JobAssignment]:
         """Return the assignments that must change."""
@@ -81,15 +81,15 @@ class JobPlacer:
             return []
         owners = self._choose_owners()
         changes = []
-        kept = {job.id: self._kept_backups(job, owners[job.id]) for job in self._jobs}
-        for backups in kept.values():
-            self._backed.update(backups)
+        kept = {job.id: self._kept_standbys(job, owners[job.id]) for job in self._jobs}
+        for standbys in kept.values():
+            self._standby_jobs.update(standbys)
         for job in self._jobs:
-            backups = kept[job.id]
-            while len(backups) < self._backups_wanted(job) and owners[job.id]:
-                backups.append(self._choose_backup(job, owners[job.id], backups))
-            if (owners[job.id], tuple(backups)) != (job.owner, job.backups):
-                changes.append((job.id, owners[job.id], tuple(backups)))
+            standbys = kept[job.id]
+            while len(standbys) < self._standbys_wanted(job) and owners[job.id]:
+                standbys.append(self._choose_standby(job, owners[job.id], standbys))
+            if (owners[job.id], tuple(standbys)) != (job.owner, job.standbys):
+                changes.append((job.id, owners[job.id], tuple(standbys)))
         return changes
 
     def _choose_owners(self) -> dict[str, str]:
@@ -133,26 +133,26 @@ class JobPlacer:
             stays = owner is not None and owner.has_labels(job.spec.required_labels)
             return job.owner if stays and owner is not None and owner.state is not NodeState.LEFT else ""
         if job.owner and job.owner not in eligible:
-            candidates = [name for name in job.backups if name in eligible]
+            candidates = [name for name in job.standbys if name in eligible]
             if candidates:
                 return candidates[0]
         return self._pick(job, lambda name: self._owned[name] < self._owned_max[name], frozenset(), frozenset())
 
-    def _kept_backups(self, job: CronJob, owner: str) -> list[str]:
-        kept = [name for name in job.backups if name != owner and self._can_be_backup(job, name)]
-        return kept[: self._backups_wanted(job)] if self._eligible(job) else kept
+    def _kept_standbys(self, job: CronJob, owner: str) -> list[str]:
+        kept = [name for name in job.standbys if name != owner and self._can_be_standby(job, name)]
+        return kept[: self._standbys_wanted(job)] if self._eligible(job) else kept
 
-    def _can_be_backup(self, job: CronJob, name: str) -> bool:
+    def _can_be_standby(self, job: CronJob, name: str) -> bool:
         node = self._nodes.get(name)
         if node is None or not node.has_labels(job.spec.required_labels):
             return False
         return node.state is NodeState.ACTIVE and not is_draining(node)
 
-    def _choose_backup(self, job: CronJob, owner: str, backups: list[str]) -> str:
-        taken = frozenset((owner, *backups))
+    def _choose_standby(self, job: CronJob, owner: str, standbys: list[str]) -> str:
+        taken = frozenset((owner, *standbys))
         domains = frozenset(ring_member(self._nodes[name]).domain for name in taken if name in self._nodes)
-        name = self._pick(job, lambda name: self._backed[name] < self._backed_max[name], taken, domains)
-        self._backed[name] += 1
+        name = self._pick(job, lambda name: self._standby_jobs[name] < self._standby_jobs_max[name], taken, domains)
+        self._standby_jobs[name] += 1
         return name
 
     def _pick(

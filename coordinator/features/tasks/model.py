@@ -170,23 +170,23 @@ def parse_state(name: str) -> task_pb2.TaskState.ValueType:
     return STATES[name]
 
 
-# A task's *home* is its user, or a system key if it has none. Its id is the home's key hash, a dash and a token.
+# A task's *tenant* is its user, or a system key if it has none. Its id is the tenant's key hash, a dash and a token.
 _TASK_ID = re.compile(r"[0-9a-f]{16}-[0-9a-f]{24}")
-SYSTEM_HOMES = [f"{JOURNAL_PREFIX}home/{index}" for index in range(64)]
+SYSTEM_TENANTS = [f"{JOURNAL_PREFIX}tenant/{index}" for index in range(64)]
 """The 64 system keys under which tasks without a user are stored.
 
 With one key per task, each would count as a user and cause shard splits.
 """
-SYSTEM_HOME_AT = {key_hash(home): home for home in SYSTEM_HOMES}
+SYSTEM_TENANT_AT = {key_hash(tenant): tenant for tenant in SYSTEM_TENANTS}
 
 
-def home_of(submission: task_pb2.TaskSubmission) -> str:
+def tenant_of(submission: task_pb2.TaskSubmission) -> str:
     """Return the user or system key under which a task is stored. It must have an idempotency key or a nonce."""
     if submission.user:
         return submission.user
-    if submission.parent_id and (home := SYSTEM_HOME_AT.get(task_hash(submission.parent_id))):
-        return home
-    return SYSTEM_HOMES[hashlib.blake2b(_identity(submission)).digest()[0] % len(SYSTEM_HOMES)]
+    if submission.parent_id and (tenant := SYSTEM_TENANT_AT.get(task_hash(submission.parent_id))):
+        return tenant
+    return SYSTEM_TENANTS[hashlib.blake2b(_identity(submission)).digest()[0] % len(SYSTEM_TENANTS)]
 
 
 def new_task_id(submission: task_pb2.TaskSubmission, secret: bytes, generation: int = 0) -> str:
@@ -201,7 +201,7 @@ def new_task_id(submission: task_pb2.TaskSubmission, secret: bytes, generation: 
     identity = _identity(submission)
     if generation and submission.idempotency_key and not submission.parent_id:
         identity += b"%d" % generation
-    return f"{key_hash(home_of(submission)):016x}-{hashlib.blake2b(identity, key=secret, digest_size=12).hexdigest()}"
+    return f"{key_hash(tenant_of(submission)):016x}-{hashlib.blake2b(identity, key=secret, digest_size=12).hexdigest()}"
 
 
 def add_nonce(submission: task_pb2.TaskSubmission) -> None:

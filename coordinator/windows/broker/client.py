@@ -64,7 +64,7 @@ class Broker:
         except PermissionError:
             raise Forbidden(f"this account is not in `clients` of the {self._tier} broker's policy") from None
         except OSError as error:
-            raise Unreachable(f"cannot reach the {self._tier} broker: {error}; see `clusterctl service list`") from None
+            raise Unreachable(f"cannot reach the {self._tier} broker: {error}; see `clusterctl windows list`") from None
         try:
             with closing(connection):
                 connection.send(message.encode())

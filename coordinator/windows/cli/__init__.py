@@ -1,1 +1,1 @@
-"""The `clusterctl service` commands."""
+"""The `clusterctl windows` commands."""

@@ -1,4 +1,4 @@
-"""clusterctl service: manage Windows services."""
+"""clusterctl windows: manage Windows services."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ id_argument = click.argument("service_id", metavar="ID")
 
 
 @click.group(cls=Group)
-def service() -> None:
+def windows() -> None:
     """Install and control Windows services on this machine."""
 
 
@@ -44,17 +44,17 @@ def service() -> None:
 def _on_windows(installed_id: str | None = None) -> Iterator[None]:
     """Require Windows and, if given, an installed service. Report system errors in one line."""
     if os.name != "nt":
-        raise InvalidRequest("`clusterctl service` needs Windows; on Linux, run the daemons with systemd")
+        raise InvalidRequest("`clusterctl windows` needs Windows; on Linux, run the daemons with systemd")
     try:
         if installed_id is not None and installed_id not in manager.states():
-            raise InvalidRequest(f"there is no service with id {installed_id!r}; see `clusterctl service list`")
+            raise InvalidRequest(f"there is no service with id {installed_id!r}; see `clusterctl windows list`")
         yield
     except OSError as error:
         advice = "; run this as an administrator" if isinstance(error, PermissionError) else ""
         raise CoordinatorError(f"{error}{advice}") from None
 
 
-@service.command()
+@windows.command()
 @click.argument("role", type=click.Choice(list(ACCOUNTS)), metavar="ROLE")
 @click.option("--id", "service_id", help="Id of the master or worker. Other roles use the role's name.")
 @click.option("--join", metavar="HOST:PORT,...", help="Worker: HTTP address of a master, instead of a configuration.")
@@ -93,15 +93,15 @@ def install(
 
     \b
     Examples:
-      clusterctl service install master --id m1 --start
-      clusterctl service install worker --id w1 --join 10.0.0.1:7201 --token TOKEN --start
+      clusterctl windows install master --id m1 --start
+      clusterctl windows install worker --id w1 --join 10.0.0.1:7201 --token TOKEN --start
     """
     _check_options(click.get_current_context().params)
     service_id = service_id or role
     with _on_windows():
         manager.check_access()
         if service_id.lower() in map(str.lower, manager.states()):
-            raise InvalidRequest(f"{service_id} is already installed; run `clusterctl service uninstall {service_id}`")
+            raise InvalidRequest(f"{service_id} is already installed; run `clusterctl windows uninstall {service_id}`")
         definition = installation.new_service(role, service_id, account, {name: os.environ[name] for name in env})
         if policy:
             definition = installation.for_broker(definition, policy)
@@ -159,7 +159,7 @@ def _show(session: Session, service_id: str, state: str) -> None:
     session.show({"id": service_id, "state": state}, lambda: f"Service {service_id} is {state}.")
 
 
-@service.command()
+@windows.command()
 @id_argument
 @pass_session
 def start(session: Session, service_id: str) -> None:
@@ -167,13 +167,13 @@ def start(session: Session, service_id: str) -> None:
 
     \b
     Examples:
-      clusterctl service start w1
+      clusterctl windows start w1
     """
     with _on_windows(service_id):
         _show(session, service_id, _start(service_id))
 
 
-@service.command()
+@windows.command()
 @id_argument
 @pass_session
 def stop(session: Session, service_id: str) -> None:
@@ -181,14 +181,14 @@ def stop(session: Session, service_id: str) -> None:
 
     \b
     Examples:
-      clusterctl service stop w1
+      clusterctl windows stop w1
     """
     with _on_windows(service_id):
         manager.stop(service_id)
     _show(session, service_id, "stopped")
 
 
-@service.command()
+@windows.command()
 @id_argument
 @pass_session
 def reload(session: Session, service_id: str) -> None:
@@ -196,14 +196,14 @@ def reload(session: Session, service_id: str) -> None:
 
     \b
     Examples:
-      clusterctl service reload m1
+      clusterctl windows reload m1
     """
     with _on_windows(service_id):
         manager.reload(service_id)
     _show(session, service_id, "reloading")
 
 
-@service.command()
+@windows.command()
 @id_argument
 @pass_session
 def uninstall(session: Session, service_id: str) -> None:
@@ -211,7 +211,7 @@ def uninstall(session: Session, service_id: str) -> None:
 
     \b
     Examples:
-      clusterctl service uninstall w1
+      clusterctl windows uninstall w1
     """
     with _on_windows(service_id):
         manager.uninstall(service_id)
@@ -220,20 +220,20 @@ def uninstall(session: Session, service_id: str) -> None:
     _show(session, service_id, "uninstalled")
 
 
-@service.command("list")
+@windows.command("list")
 @pass_session
 def list_services(session: Session) -> None:
     """List the services and their states.
 
     \b
     Examples:
-      clusterctl service list
+      clusterctl windows list
     """
     with _on_windows():
         rows = [[name, state] for name, state in sorted(manager.states().items())]
     session.show(
         {"services": [{"id": name, "state": state} for name, state in rows]},
         lambda: (
-            table((Column("ID"), Column("STATE")), rows) if rows else "No services. See `clusterctl service install`."
+            table((Column("ID"), Column("STATE")), rows) if rows else "No services. See `clusterctl windows install`."
         ),
     )

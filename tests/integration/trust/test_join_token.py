@@ -56,7 +56,7 @@ COMMANDS = {
     "serve": ["coordinator.cli.serve.command:serve", "serve"],
     "serve install": ["coordinator.cli.serve.command:install", "serve", "install"],
     "nodes join": ["coordinator.cli.join_leave:join", "nodes", "join", "w4"],
-    "service install": ["coordinator.windows.cli.commands:install", "service", "install", "worker"],
+    "windows install": ["coordinator.windows.cli.commands:install", "windows", "install", "worker"],
     "worker-agent": ["worker_agent.main:main", "--id", "w4"],
 }
 APP = f"""

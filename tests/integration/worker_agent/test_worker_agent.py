@@ -196,7 +196,7 @@ async def test_assignments_are_written_applied_and_reported(tmp_path: Path, mast
         assert document["loops"] == {"running": 1, "healthy": 1}
         text = await metrics_of(agent)
         assert 'coordinator_worker_replicas{role="primary"} 1.0' in text
-        assert 'coordinator_worker_jobs{rank="backup"} 1.0' in text
+        assert 'coordinator_worker_jobs{rank="standby"} 1.0' in text
         assert "coordinator_worker_assignment_generation 7.0" in text
         await session.say(
             assignment=session_pb2.Assignment(generation=8, shards=[entry(1, 3, PRIMARY, handoff_to="w2")])

@@ -489,7 +489,7 @@ class Changes:
     def _recover_set_aside_copy(self, shard: Shard) -> None:
         """Recover a lost shard whose eligible replica extends past a fork, which the masters leave to an operator.
 
-        That happens if a primary sends records that its backup never gets, and the backup then restarts alone and
+        That happens if a primary sends records that its secondary never gets, and the secondary then restarts alone and
         loses its disk. The world still checks that no acknowledged write is lost.
         """
         leader = self._world.leader()

@@ -49,7 +49,7 @@ class Flight:
 
 
 class JobOwners:
-    """Assigns job owners and backups as the planner chooses, like the job part of BalanceControl."""
+    """Assigns job owners and standbys as the planner chooses, like the job part of BalanceControl."""
 
     def __init__(self, state: State, config: ClusterConfig, tokens: interface.Tokens) -> None:
         self._state = state
@@ -77,8 +77,8 @@ class JobOwners:
             return interface.Reaction((), self._proposals.next_free(now) if self._is_due else None)
         self._is_due = False
         wanted = [
-            command_pb2.AssignJobs.Assignment(job_id=job_id, owner=owner, backups=backups)
-            for job_id, owner, backups in place_jobs(self._planner, self._state)
+            command_pb2.AssignJobs.Assignment(job_id=job_id, owner=owner, standbys=standbys)
+            for job_id, owner, standbys in place_jobs(self._planner, self._state)
         ]
         if not wanted:
             return interface.Reaction()

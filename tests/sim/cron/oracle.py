@@ -305,7 +305,7 @@ class Oracle:
         job, now = JOBS.of(before)[record.job_id], self._world.time.now
         served_at = [
             now if name in before.nodes and before.nodes[name].is_serving else self._ceased_at.get(name, 0.0)
-            for name in (job.owner, *job.backups)
+            for name in (job.owner, *job.standbys)
         ]
         is_lately = now - max(served_at) <= COMMIT_MS_MAX / 1_000
         assert is_lately, f"{_name(record)} is missed while no worker serves: {record.reason}"
@@ -355,7 +355,7 @@ class Oracle:
 
     def _check_starved(self, job_id: str, scheduled_at_ms: int) -> None:
         world, job = self._world, JOBS.of(self._world.state)[job_id]
-        for name in (job.owner, *job.backups):
+        for name in (job.owner, *job.standbys):
             process = world.workers[name].process if name in world.workers else None
             is_there = process is not None and process.is_well() and not process.is_paused and name not in world.net.cut
             if process is None or not is_there or process.free_since is None or not world.state.nodes[name].is_serving:

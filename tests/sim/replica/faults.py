@@ -195,7 +195,7 @@ class Faults:
         world.after(0.05, lambda: self._hand_on(shard, ghost, end_s))
 
     def _forget(self, ghost: Hosted, shard: Config) -> None:
-        """Restart the deposed primary's backups, so that they hear from it before they hear from its successor."""
+        """Restart the deposed primary's secondaries, so that they hear from it before they hear from its successor."""
         world, name = self._world, ghost.worker.name
         for other in ghost.view.in_sync:
             if other != name:
@@ -205,7 +205,7 @@ class Faults:
                 world.net.open_holes(_between(other, [shard.primary]), 1.0)
 
     def _corruption(self) -> None:
-        """Restart a backup without its store, provided that the other replicas are intact."""
+        """Restart a secondary without its store, provided that the other replicas are intact."""
         world, rng = self._world, self._rng
         shard = world.master.shards[rng.choice(sorted(world.master.shards))]
         safe = [name for name in shard.in_sync if world.workers[name].is_up and not world.master.known[name].is_suspect]

@@ -92,10 +92,10 @@ class Oracle:
     def _is_erasing(self, user: str) -> bool:
         return any(UserGeneration.FromString(each.value).is_erasing for each in self.rows.get(user, [GENERATION_KEY]))
 
-    def _on_row(self, home: str, row: TaskRow) -> None:
+    def _on_row(self, tenant: str, row: TaskRow) -> None:
         task = row.task
         if (known := self.tasks.get(task.id)) is None:
-            arguments = task.arguments or self.rows.rows[home][rows.log_prefix(row) + rows.ARGUMENTS].value.decode()
+            arguments = task.arguments or self.rows.rows[tenant][rows.log_prefix(row) + rows.ARGUMENTS].value.decode()
             known = Known(self._scripts.of(arguments), TaskRow())
             runs = [each for each in self.unfinished.values() if task.schedule and each.script is known.script]
             assert not runs, f"the runs of schedule {task.schedule} overlap"

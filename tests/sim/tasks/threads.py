@@ -34,7 +34,7 @@ from worker_agent.common.protocol.requests import Append, JournalEntry, ReadThre
 from worker_agent.runtime.replay.operations.recorded_waits import WaitEnd
 from worker_agent.sdk.threads import ToolCall, UserApprovals, long_history_entry, message_entry, summary_entry
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.tenant import Tenant
 
 T = TypeVar("T")
 THREAD = "main"
@@ -212,18 +212,18 @@ class ThreadWorld(World):
             caller = partial(self.start, self.rng.choice(callers), self.rng.choice(TALKERS))
             self.at(self.rng.uniform(0, BUSY_S), caller)
 
-    async def _with_home(self, user: str, action: Callable[[Owner, Home], T]) -> T:
+    async def _with_tenant(self, user: str, action: Callable[[Owner, Tenant], T]) -> T:
         async def run(worker: Worker) -> T:
             owner = await worker.owners.at(key_hash(user))
-            home = worker.owners.driver.apply(owner.home, user)
-            return await worker.owners.driver.ask(home, partial(action, owner, home), is_change=True)
+            tenant = worker.owners.driver.apply(owner.tenant, user)
+            return await worker.owners.driver.ask(tenant, partial(action, owner, tenant), is_change=True)
 
         return await self._ask(key_hash(user), run)
 
     async def _read_thread(self, user: str, view: str) -> ThreadPage:
         wanted = ThreadRange(thread=THREAD, limit=model.PAGE_EVENTS_MAX, view=view)
         try:
-            return await self._with_home(user, lambda owner, home: owner.threads.read(home, wanted, Scope()))
+            return await self._with_tenant(user, lambda owner, tenant: owner.threads.read(tenant, wanted, Scope()))
         except errors.Refused:
             return ThreadPage()
 
@@ -257,11 +257,13 @@ class ThreadWorld(World):
     async def _reset(self, user: str) -> None:
         event_id = f"reset {self.rng.random()}"
 
-        def reset(owner: Owner, home: Home) -> None:
-            owner.rewinds.request(home, owner.threads.get(home, THREAD, Scope()), ThreadRewind(is_reset=True), event_id)
+        def reset(owner: Owner, tenant: Tenant) -> None:
+            owner.rewinds.request(
+                tenant, owner.threads.get(tenant, THREAD, Scope()), ThreadRewind(is_reset=True), event_id
+            )
 
         with suppress(errors.Refused):
-            await self._with_home(user, reset)
+            await self._with_tenant(user, reset)
             self.oracle.resets[user] += 1
 
     async def _answer(self, user: str) -> None:

@@ -26,7 +26,7 @@ from worker_agent.cluster.state.interface import Elsewhere
 from worker_agent.cluster.state.routing import Reroute
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.tenant import Tenant
 
 if TYPE_CHECKING:
     from tests.sim.tasks.world import World
@@ -100,13 +100,13 @@ class Worker(Process):
 
     async def submit(self, sent: TaskSubmission) -> str:
         task = TaskSubmission.FromString(sent.SerializeToString())
-        owner = await self.owners.at(key_hash(name := model.home_of(task)))
-        home = self.owners.driver.apply(owner.home, name)
-        task.id = model.new_task_id(task, KEYS.task_id_key, home.generation.number)
-        await self.owners.driver.ask(home, partial(owner.accept, task), is_change=True)
+        owner = await self.owners.at(key_hash(name := model.tenant_of(task)))
+        tenant = self.owners.driver.apply(owner.tenant, name)
+        task.id = model.new_task_id(task, KEYS.task_id_key, tenant.generation.number)
+        await self.owners.driver.ask(tenant, partial(owner.accept, task), is_change=True)
         return task.id
 
-    async def with_task(self, task_id: str, action: Callable[[Owner, Home, TaskRow], T]) -> T:
+    async def with_task(self, task_id: str, action: Callable[[Owner, Tenant, TaskRow], T]) -> T:
         owner = await self.owners.at(model.task_hash(task_id))
         return await self.owners.driver.ask(owner.table.gate_of(task_id), lambda: action(owner, *owner.find(task_id)))
 
@@ -116,29 +116,29 @@ class Worker(Process):
         try:
             owner = await self.owners.at(model.task_hash(task_id))
             try:
-                follower = owner.follow_task(
+                subscriber = owner.follow_task(
                     *driver.apply(owner.find, task_id), after=after, wake=lambda _: has_news.set()
                 )
             except TaskNotFound:  # A former owner must not report a task as unknown.
                 await driver.settle(owner.table.gate_of(task_id))
                 raise
             while not reader.is_broken:
-                driver.apply(follower.pull, update := TaskUpdate())
+                driver.apply(subscriber.pull, update := TaskUpdate())
                 unsent += [update] if update.ByteSize() else []
                 reader.wake()
-                if follower.has_ended:
+                if subscriber.has_ended:
                     break
                 await has_news.wait()
                 has_news.clear()
-            follower.close()
+            subscriber.close()
         except CoordinatorError as error:
             unsent.append(TaskUpdate(error=encode_error(error)))
             reader.wake()
 
     async def _apply_outbox_messages(self, place: int, sent: Sequence[OutboxMessage]) -> list[AttemptReply]:
         driver, owner = self.owners.driver, await self.owners.at(place)
-        replies, homes = driver.apply(owner.inbox.apply_all, sent)
-        await asyncio.gather(*(driver.settle(home) for home in sorted(homes, key=lambda home: home.name)))
+        replies, tenants = driver.apply(owner.inbox.apply_all, sent)
+        await asyncio.gather(*(driver.settle(tenant) for tenant in sorted(tenants, key=lambda tenant: tenant.name)))
         return replies
 
     async def _status(self, task_id: str) -> TaskStatus:

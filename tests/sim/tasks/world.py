@@ -132,8 +132,13 @@ class World(Kernel):
             assert not any(each.claims for each in dispatcher.instances.values()), "a claim is left"
             assert not any(map(worker.core.overlay.of, USERS)), "a write is still pending"
             for owner in node.owners:
-                assert not any(home.live_bytes for home in owner.homes.by_name.values()), "live bytes are left"
-                left = owner.lines.by_home, owner.followers.by_home, owner.schedules.visits, owner.outbox.destinations
+                assert not any(tenant.live_bytes for tenant in owner.tenants.by_name.values()), "live bytes are left"
+                left = (
+                    owner.lines.by_tenant,
+                    owner.subscribers.by_tenant,
+                    owner.schedules.visits,
+                    owner.outbox.destinations,
+                )
                 assert not any(left), f"{worker.id} keeps {left}"
         for instance in self.instances.values():
             assert not instance.holder.held, f"{instance.id} still holds an attempt"
@@ -171,7 +176,7 @@ class World(Kernel):
         task.idempotency_key, task.delay_s, task.deadline_s = str(script.label), script.delay_s, script.deadline_s
         if script.interrupts:
             task.on_busy = ON_BUSY_INTERRUPT
-        task_id = await self._ask(key_hash(model.home_of(task)), lambda worker: worker.submit(task))
+        task_id = await self._ask(key_hash(model.tenant_of(task)), lambda worker: worker.submit(task))
         assert task_id in self.oracle.tasks, f"{task_id} was acknowledged before it was stored"
         return task_id
 

@@ -108,9 +108,9 @@ class CronHarness:
         self.accept(expire_node=command_pb2.ExpireNode(node_id=name, incarnation=incarnation, reason="test"))
 
     def assign(self, job_id: str, *workers: str) -> None:
-        """Assign a job's owner and backups."""
+        """Assign a job's owner and standbys."""
         assignment = command_pb2.AssignJobs.Assignment(
-            job_id=job_id, owner=workers[0] if workers else "", backups=workers[1:]
+            job_id=job_id, owner=workers[0] if workers else "", standbys=workers[1:]
         )
         self.accept(assign_jobs=command_pb2.AssignJobs(assignments=[assignment]))
 

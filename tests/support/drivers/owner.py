@@ -35,7 +35,7 @@ from worker_agent.tasks.owner.jobs import Jobs
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.node import TaskNode
 from worker_agent.tasks.owner.requests import Probe
-from worker_agent.tasks.owner.store.home import Home, RowBatch
+from worker_agent.tasks.owner.store.tenant import RowBatch, Tenant
 
 T = TypeVar("T")
 POOL, SUSPECT_S, STEP_S, DAY_S = "default", 3.0, 0.5, 86_400
@@ -188,8 +188,8 @@ class Worker:
         self.jobs, self._batches = Jobs(cast(Driver, self), fleet), list[RowBatch]()
         for _ in self.owner.load():
             pass
-        while not self.owner.homes.is_counted:
-            self.owner.homes.count_page()
+        while not self.owner.tenants.is_counted:
+            self.owner.tenants.count_page()
 
     def commit(self) -> bool:
         """End a turn and make it durable. Return whether anything has happened."""
@@ -197,10 +197,10 @@ class Worker:
         batches, self._batches = ([], self._batches) if self.is_stalled else (self._batches, [])
         for batch in batches:
             if batch.rows:
-                self.rows.apply(encode_record(batch.home.name, batch.rows))
+                self.rows.apply(encode_record(batch.tenant.name, batch.rows))
             for write in batch.state_writes:
                 self.node.context.overlay.drop(write)
-            batch.home.complete(batch)
+            batch.tenant.complete(batch)
         return bool(batches) or self.node.wake_at_s <= self.fleet.clock.monotonic()
 
     def run_job(self) -> bool:
@@ -219,7 +219,7 @@ class Worker:
         self.commit()
         return result
 
-    async def ask(self, home: Home, event: Callable[[], T]) -> T:
+    async def ask(self, tenant: Tenant, event: Callable[[], T]) -> T:
         return self.apply(event)
 
     def spawn(self, owner: Owner, work: Coroutine[Any, Any, None]) -> None:
@@ -342,7 +342,7 @@ class Fleet:
         return task.id
 
     def on_task(self, method: Callable[..., object], task_id: str, *arguments: object) -> None:
-        """Call a method of `Owner` on a task's home and row."""
+        """Call a method of `Owner` on a task's tenant and row."""
         owner = self.worker_at(model.task_hash(task_id)).owner
         method(owner, *owner.find(task_id), *arguments)
         self.settle()
@@ -356,8 +356,8 @@ class Fleet:
     def task(self, task_id: str) -> Task:
         """Return a task, or the current stage of an item. Raises TaskNotFound."""
         owner = self.worker_at(model.task_hash(task_id)).owner
-        home, row = owner.find(task_id)
-        return owner.queries.describe(home, owner.table.current(home, row), task_id)
+        tenant, row = owner.find(task_id)
+        return owner.queries.describe(tenant, owner.table.current(tenant, row), task_id)
 
     def states(self, *task_ids: str) -> str:
         """Return the names of some tasks' states, with "gone" for those that are not found."""

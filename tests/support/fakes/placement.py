@@ -91,8 +91,8 @@ def with_jobs(state: State, *jobs: CronJob | str) -> State:
 def with_job_decisions(state: State, planner: Planner) -> State:
     """Return the state after applying the planner's job assignments."""
     jobs = dict(JOBS.of(state))
-    for job_id, owner, backups in place_jobs(planner, state):
-        jobs[job_id] = replace(jobs[job_id], owner=owner, backups=backups)
+    for job_id, owner, standbys in place_jobs(planner, state):
+        jobs[job_id] = replace(jobs[job_id], owner=owner, standbys=standbys)
     return JOBS.with_rows(state, Map(jobs))
 
 

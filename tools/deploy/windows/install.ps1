@@ -5,7 +5,7 @@
 Install Fleet Coordinator from this checkout, and start one service.
 
 .DESCRIPTION
-Creates a virtual environment under Program Files on first use, and runs `clusterctl service install`.
+Creates a virtual environment under Program Files on first use, and runs `clusterctl windows install`.
 Needs Python 3.11 to 3.14, installed for all users. See tools\docs\deploy\windows.md.
 
 .EXAMPLE
@@ -79,7 +79,7 @@ if ($AllowFrom) {
 
 $arguments = @()
 if ($Config) { $arguments += '--config', $Config }
-$arguments += 'service', 'install', $Role.ToLowerInvariant(), '--start'
+$arguments += 'windows', 'install', $Role.ToLowerInvariant(), '--start'
 $options = @{ id = $Id; join = $Join; app = $App; 'app-directory' = $AppDirectory; policy = $Policy; account = $Account }
 foreach ($name in $options.Keys) {
     # Windows PowerShell misquotes an argument that ends with a backslash.

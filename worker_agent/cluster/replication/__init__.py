@@ -1,1 +1,1 @@
-"""Primary-backup replication of shards, and the dual writes of a move. replica.py describes the protocol."""
+"""Primary-secondary replication of shards, and the dual writes of a move. replica.py describes the protocol."""

@@ -1,4 +1,4 @@
-"""State shared by the primary and backup roles: the store's position, epochs and granted leases. See replica.py.
+"""State shared by the primary and secondary roles: the store's position, epochs and granted leases. See replica.py.
 
 Store operations complete in the order they were issued, so `Disk` tracks two positions. `position` is durable; `last`
 and `applying` are where the store will be after all pending operations. A failure drops all later operations and resets
@@ -64,7 +64,7 @@ class Protections:
     checks_lease: bool = True
     """A primary serves reads only while its leases are valid."""
     truncates_conflicts: bool = True
-    """A backup truncates records that conflict with the primary's log."""
+    """A secondary truncates records that conflict with the primary's log."""
     persists_epoch: bool = True
     """An epoch is durable before any message reveals it."""
 

@@ -32,8 +32,8 @@ from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import Monotonic
 from coordinator.common.model.clock import LEASE_MARGIN
 from worker_agent.cluster.replication.core import LONG_AGO, NEVER, Core
-from worker_agent.cluster.replication.follower import Follower
 from worker_agent.cluster.replication.interface import ShardView
+from worker_agent.cluster.replication.progress import Secondary
 from worker_agent.cluster.replication.streams import Streams
 
 QUIET_S = 0.05
@@ -81,7 +81,7 @@ class HandoffPreparation:
 
     def _is_quiet(self, successor_id: str) -> bool:
         """Return True if no write is in flight and the successor has applied the whole log."""
-        successor = self._streams.followers.get(successor_id)
+        successor = self._streams.secondaries.get(successor_id)
         return self._streams.is_idle and successor is not None and successor.applied == self._core.disk.position.applied
 
 
@@ -94,7 +94,7 @@ def handoff_message(core: Core, streams: Streams, view: ShardView, last: int) ->
 
 
 def send_handoff(
-    core: Core, streams: Streams, now: Monotonic, successor: Follower, handoff: replication_pb2.Handoff
+    core: Core, streams: Streams, now: Monotonic, successor: Secondary, handoff: replication_pb2.Handoff
 ) -> None:
     """Send the Handoff message, adding the leases if the successor's clock is known."""
     if successor.heard_at_us and handoff.holders:

@@ -1,8 +1,9 @@
 """Renew the leases of all idle shards with one message per pair of workers. Does no I/O of its own.
 
-A primary is idle once all its followers have acknowledged that its whole log is committed. It then needs no timer and
-sends no heartbeats. Instead, each RenewLeases message names its epoch and last sequence. A backup grants the lease only
-if a heartbeat with those values would have changed nothing else, so the safety argument in replica.py is unchanged.
+A primary is idle once all its secondaries have acknowledged that its whole log is committed. It then needs no timer and
+sends no heartbeats. Instead, each RenewLeases message names its epoch and last sequence. A secondary grants the lease
+only if a heartbeat with those values would have changed nothing else, so the safety argument in replica.py is
+unchanged.
 
 A refused or unanswered renewal wakes the primary, which resumes its own heartbeats and lag detection.
 """
@@ -61,7 +62,7 @@ class IdleShards:
             elif not primary.begin_renewal(now, now_us):
                 self._advance(shard_id)
             else:
-                for node_id in primary.streams.followers:
+                for node_id in primary.streams.secondaries:
                     by_peer[node_id].append((shard_id, primary.view.epoch, primary.streams.committed))
         for node_id, shards in by_peer.items():
             shard_ids, epochs, last_sequences = zip(*shards, strict=True)
@@ -108,11 +109,13 @@ class IdleShards:
         sent_at_us, answered_at_us, lease_s = response.sent_at_us, response.answered_at_us, response.lease_s
         self._heard_at_us[node_id] = answered_at_us
         for shard_id, epoch in zip(response.shard_ids, response.epochs, strict=False):
-            if (replica := self._find(shard_id)) is not None and (follower := replica.follower(node_id, epoch)):
-                follower.record_lease(now, sent_at_us, answered_at_us, lease_s)
+            if (replica := self._find(shard_id)) is not None and (secondary := replica.secondary(node_id, epoch)):
+                secondary.record_lease(now, sent_at_us, answered_at_us, lease_s)
                 if shard_id not in self._idle:
                     self._advance(shard_id)  # A read may be waiting for the lease.
         for shard_id in response.refused_shard_ids:
-            if (replica := self._find(shard_id)) is not None and (follower := replica.follower(node_id, replica.epoch)):
-                follower.request_heartbeat()
+            if (replica := self._find(shard_id)) is not None and (
+                secondary := replica.secondary(node_id, replica.epoch)
+            ):
+                secondary.request_heartbeat()
                 self._advance(shard_id)

@@ -221,7 +221,7 @@ class ReplicaSettings:
     stall_s: float = 20.0
     """A joining replica is reported as stalled if it owes a response and makes no progress for this long."""
     probe_s: float = 0.1
-    """Interval for resending an unanswered probe, the primary's request for a follower's log position."""
+    """Interval for resending an unanswered probe, the primary's request for a secondary's log position."""
     handoff_wait_s: float = 0.5
     """Timeout for each handoff step: preparing, draining writes, and awaiting the successor's ack."""
 

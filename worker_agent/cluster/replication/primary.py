@@ -26,11 +26,11 @@ from coordinator.common.model import Monotonic
 from coordinator.common.model.errors import CoordinatorError, NotPrimary, Overloaded
 from coordinator.common.model.shard import Fork
 from worker_agent.cluster.replication.core import NEVER, Core
-from worker_agent.cluster.replication.follower import Phase, Tail
 from worker_agent.cluster.replication.handoff import HandoffPreparation, handoff_message, send_handoff
 from worker_agent.cluster.replication.in_flight import InFlight
 from worker_agent.cluster.replication.interface import Barrier, Progress, ReportReplica, ShardView, Submit
 from worker_agent.cluster.replication.messages import record_bytes, to_us
+from worker_agent.cluster.replication.progress import Phase, Tail
 from worker_agent.cluster.replication.streams import Streams
 from worker_agent.cluster.storage.interface import LogRecord, StoreFull
 from worker_agent.cluster.storage.operations import AppendRecords, ApplyLog, TruncateLog
@@ -90,7 +90,7 @@ class Primary:
 
     def may_continue(self, view: ShardView) -> bool:
         """Return True if it can keep serving in a later epoch, because it already requires all in-sync replicas."""
-        required = {follower.node_id for follower in self.streams.required}
+        required = {secondary.node_id for secondary in self.streams.required}
         return self.state is PrimaryState.SERVING and required.issuperset(set(view.in_sync) - {self._core.node_id})
 
     def follow(self, now: Monotonic, view: ShardView) -> None:
@@ -158,26 +158,26 @@ class Primary:
         core, last = self._core, self._tail.last
         if self._disk.position.applied != last or self._disk.operations:
             return False
-        for follower in self.streams.required:
-            if not follower.is_settled(last):
+        for secondary in self.streams.required:
+            if not secondary.is_settled(last):
                 return False
         return self.is_idle and core.is_epoch_durable and not core.block_reason and self.streams.have_leases(now)
 
     def begin_renewal(self, now: Monotonic, now_us: int) -> bool:
         """Record that a batched lease renewal (idle.py) is being sent in place of this idle primary's heartbeats.
 
-        Returns False if a follower owes a response or a lease has expired. The caller must then advance the replica,
+        Returns False if a secondary owes a response or a lease has expired. The caller must then advance the replica,
         which sends its own heartbeats.
         """
         required = self.streams.required
-        for follower in required:
-            if follower.waits_since is not None:
+        for secondary in required:
+            if secondary.waits_since is not None:
                 return False
         if not self.streams.have_leases(now):
             return False
         self.fresh_at = self._pumped_at = now
-        for follower in required:
-            follower.note_sent(now, now_us, ())
+        for secondary in required:
+            secondary.note_sent(now, now_us, ())
         return True
 
     def may_read(self, now: Monotonic) -> bool:
@@ -211,9 +211,11 @@ class Primary:
         assert self._tail.last >= disk.last, "the in-memory log must not end before the stored log"
         assert self.streams.committed >= disk.applying, "applied records must be committed"
         self._writes.validate()
-        for follower in self.streams.followers.values():
-            assert follower.durable < follower.next, f"{follower.node_id} acknowledged unsent records"
-            assert follower.is_counted or not follower.is_reported or not self._core.protections.requires_before_report
+        for secondary in self.streams.secondaries.values():
+            assert secondary.durable < secondary.next, f"{secondary.node_id} acknowledged unsent records"
+            assert (
+                secondary.is_counted or not secondary.is_reported or not self._core.protections.requires_before_report
+            )
 
     # Requests
 
@@ -270,7 +272,7 @@ class Primary:
             now_us = to_us(now)
             # Only a message sent after the read began can confirm it. If the clock has not advanced since the last
             # message, their timestamps could not be told apart, so wait for a later one.
-            is_ambiguous = any(each.sent_us >= now_us for each in self.streams.followers.values())
+            is_ambiguous = any(each.sent_us >= now_us for each in self.streams.secondaries.values())
             self._barriers.append((now_us + is_ambiguous, barrier.token))
             self._request_confirmation(now)
 
@@ -450,7 +452,7 @@ class Primary:
                 streams.is_urgent = True
                 streams.send_heartbeats(now, streams.required)
             return
-        target = streams.followers.get(self.view.handoff_to)
+        target = streams.secondaries.get(self.view.handoff_to)
         if self._handoff is None:
             self._handoff = self.handoff_message()
             # Send the final commit point first, so that replicas apply the rest while the masters decide.
@@ -475,11 +477,11 @@ class Primary:
         settings, streams = self._core.settings, self.streams
         deadlines = [Monotonic(now + settings.tick_s)]
         is_sending = streams.epoch > 0 and self.state not in (PrimaryState.WAITING, PrimaryState.HANDED_OFF)
-        for follower in streams.followers.values() if is_sending else ():
-            if follower.phase is Phase.PROBING:
-                deadlines.append(Monotonic(max(follower.probe_at, now)))
-            elif follower.phase is Phase.STREAMING:
-                deadlines.append(Monotonic(max(streams.heartbeat_at(follower), now)))
+        for secondary in streams.secondaries.values() if is_sending else ():
+            if secondary.phase is Phase.PROBING:
+                deadlines.append(Monotonic(max(secondary.probe_at, now)))
+            elif secondary.phase is Phase.STREAMING:
+                deadlines.append(Monotonic(max(streams.heartbeat_at(secondary), now)))
         if self.state is PrimaryState.RECOVERING and now < self._core.promised_until:
             deadlines.append(self._core.promised_until)
         if self.state is PrimaryState.SERVING and self.view.handoff_to:

@@ -2,9 +2,9 @@
 
 - Commit. A record is committed once it is durable on the primary and on all required replicas. A replica is required
   before it can be promoted (streams.py), so every later primary has every acknowledged write.
-- Log matching. An epoch's only primary creates each (sequence, epoch) once, and a backup accepts a record only after a
-  matching predecessor. Equal pairs therefore imply equal log prefixes, and all replicas apply the same committed
-  records (backup.py).
+- Log matching. An epoch's only primary creates each (sequence, epoch) once, and a secondary accepts a record only after
+  a matching predecessor. Equal pairs therefore imply equal log prefixes, and all replicas apply the same committed
+  records (secondary.py).
 - Leases. A primary serves reads only while it holds leases from all required replicas. A new primary waits for the
   lease that it granted to expire (primary.py), unless the old primary has announced that it stopped.
 - Fencing. A replica rejects epochs below the highest that it has seen, and persists an epoch before revealing it
@@ -14,7 +14,7 @@
 
     role      entered on
     Primary   assignment as primary in a new epoch, or a Handoff from the previous primary (handoff.py)
-    Backup    any other assignment, or a message or refusal with a higher epoch
+    Secondary    any other assignment, or a message or refusal with a higher epoch
     lost      a corrupt store or missing data; the replica follows no primary and reports LOST
 
 `started_at` is the latest time at which this worker may have granted a lease unknown to this instance: process startup,
@@ -30,9 +30,7 @@ from msgspec.structs import replace
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model import Monotonic
 from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPrimary, OutcomeUnknown
-from worker_agent.cluster.replication.backup import BackupRole
 from worker_agent.cluster.replication.core import LONG_AGO, Core, Protections
-from worker_agent.cluster.replication.follower import CopyProgress, Follower
 from worker_agent.cluster.replication.interface import (
     Assigned,
     Barrier,
@@ -52,6 +50,8 @@ from worker_agent.cluster.replication.interface import (
     Submit,
 )
 from worker_agent.cluster.replication.primary import Primary
+from worker_agent.cluster.replication.progress import CopyProgress, Secondary
+from worker_agent.cluster.replication.secondary import SecondaryRole
 from worker_agent.cluster.storage.operations import (
     AppendRecords,
     ApplyLog,
@@ -64,7 +64,7 @@ from worker_agent.cluster.storage.operations import (
 )
 
 LAG_CHECK_INTERVAL_S = 0.05
-"""Interval between checks for lagging followers. The lag timeout is about a second."""
+"""Interval between checks for lagging secondaries. The lag timeout is about a second."""
 
 
 class Replica:
@@ -80,7 +80,7 @@ class Replica:
         protections: Protections | None = None,
     ) -> None:
         self._core = Core(node_id, shard_id, settings, has_session_lease, started_at, protections or Protections())
-        self._role: Primary | BackupRole | None = None
+        self._role: Primary | SecondaryRole | None = None
         self._lost_reason = ""
         self._reported: ReportReplica | None = None
         self._report_inputs: tuple[object, ...] = ()
@@ -112,7 +112,7 @@ class Replica:
         """The last known primary; empty if unknown."""
         if isinstance(self._role, Primary):
             return self._role.primary_id
-        if isinstance(self._role, BackupRole) and self._role.primary_id:
+        if isinstance(self._role, SecondaryRole) and self._role.primary_id:
             return self._role.primary_id
         return view.primary if (view := self.view) is not None and view.primary != self._core.node_id else ""
 
@@ -164,8 +164,8 @@ class Replica:
 
     def copies(self) -> tuple[CopyProgress, ...]:
         """Return the progress of the copies that this primary is sending."""
-        followers = self._role.streams.followers.values() if isinstance(self._role, Primary) else ()
-        return tuple(each.copy_progress for each in followers if each.is_joining)
+        secondaries = self._role.streams.secondaries.values() if isinstance(self._role, Primary) else ()
+        return tuple(each.copy_progress for each in secondaries if each.is_joining)
 
     def validate(self) -> None:
         """Assert the invariants."""
@@ -187,13 +187,13 @@ class Replica:
 
     def renew_lease(self, now: Monotonic, node_id: str, epoch: int, last: int, heard_at: Monotonic) -> bool:
         """Grant an idle primary's lease, or return False."""
-        return isinstance(self._role, BackupRole) and self._role.renew_lease(now, node_id, epoch, last, heard_at)
+        return isinstance(self._role, SecondaryRole) and self._role.renew_lease(now, node_id, epoch, last, heard_at)
 
-    def follower(self, node_id: str, epoch: int) -> Follower | None:
-        """Return a follower's progress if this replica has been primary since `epoch`."""
+    def secondary(self, node_id: str, epoch: int) -> Secondary | None:
+        """Return a secondary's progress if this replica has been primary since `epoch`."""
         role = self._role
         if isinstance(role, Primary) and role.since_epoch <= epoch <= role.view.epoch:
-            return role.streams.followers.get(node_id)
+            return role.streams.secondaries.get(node_id)
         return None
 
     # Events
@@ -246,8 +246,8 @@ class Replica:
                 self._on_store_failed(now, event)
             case Flushed(digest):
                 core.disk.digest = digest
-                for follower in role.streams.required if isinstance(role, Primary) else ():
-                    follower.request_heartbeat()
+                for secondary in role.streams.required if isinstance(role, Primary) else ():
+                    secondary.request_heartbeat()
         return True
 
     def on_advance(self, now: Monotonic) -> ReplicaStep:
@@ -259,7 +259,7 @@ class Replica:
         if (role := self._role) is not None:
             role.pump(now)
         self._report(now)
-        is_blocked = isinstance(role, BackupRole) and now < core.blocked_until
+        is_blocked = isinstance(role, SecondaryRole) and now < core.blocked_until
         self._wake = role.next_wake(now) if isinstance(role, Primary) else core.blocked_until if is_blocked else None
         return ReplicaStep(self.take_actions(), self._wake)
 
@@ -291,8 +291,8 @@ class Replica:
         if view.role is ReplicaRole.PRIMARY:
             self._become_primary(now, view, is_first=is_first)
             return
-        if not isinstance(self._role, BackupRole) or is_first:
-            self._become_backup(now)
+        if not isinstance(self._role, SecondaryRole) or is_first:
+            self._become_secondary(now)
         if core.epoch_seen == 0:
             # From now on, a store without an epoch indicates data loss.
             core.observe_epoch(view.epoch)
@@ -313,10 +313,10 @@ class Replica:
             core.used_epoch = view.epoch
             self._role = Primary(core, now, view, fresh_at, is_epoch_used=is_epoch_used)
         elif role is None:
-            self._become_backup(now)
+            self._become_secondary(now)
 
-    def _become_backup(self, now: Monotonic) -> None:
-        self._role = BackupRole(self._core, now, self._end_role())
+    def _become_secondary(self, now: Monotonic) -> None:
+        self._role = SecondaryRole(self._core, now, self._end_role())
 
     def _end_role(self) -> Monotonic:
         """Leave the current role and return when it last knew that it had all committed records."""
@@ -329,7 +329,9 @@ class Replica:
 
     def _not_primary(self) -> NotPrimary:
         core, view = self._core, self._core.view
-        known = (self._role.primary_id if isinstance(self._role, BackupRole) else "") or (view.primary if view else "")
+        known = (self._role.primary_id if isinstance(self._role, SecondaryRole) else "") or (
+            view.primary if view else ""
+        )
         primary = known if known != core.node_id else ""
         message = f"worker {core.node_id} is not primary of shard {core.shard_id}{f'; {primary} is' if primary else ''}"
         return NotPrimary(message, primary, "", core.shard_id)
@@ -350,8 +352,8 @@ class Replica:
             core.send(event.node_id, refusal, is_response=True)
         else:
             if isinstance(self._role, Primary) and message.epoch > core.epoch_seen:
-                self._become_backup(now)
-            if isinstance(self._role, BackupRole):
+                self._become_secondary(now)
+            if isinstance(self._role, SecondaryRole):
                 self._role.on_message(now, event.node_id, message)
             else:
                 self._refuse(event.node_id, message.epoch)
@@ -370,15 +372,15 @@ class Replica:
         if not isinstance(role, Primary):
             return
         if message.WhichOneof("message") == "refuse" and message.refuse.epoch_seen > core.epoch_seen:
-            # This primary has been replaced. Act as a backup until the next assignment.
+            # This primary has been replaced. Act as a secondary until the next assignment.
             core.observe_epoch(message.refuse.epoch_seen)
-            self._become_backup(now)
+            self._become_secondary(now)
             return
-        if (follower := self.follower(node_id, message.epoch)) is not None:
-            if missing := follower.ahead_reason(message, core.disk.last):
+        if (secondary := self.secondary(node_id, message.epoch)) is not None:
+            if missing := secondary.ahead_reason(message, core.disk.last):
                 self._mark_lost(missing)
             else:
-                role.streams.on_message(now, follower, message)
+                role.streams.on_message(now, secondary, message)
 
     # Store
 
@@ -386,7 +388,7 @@ class Replica:
         core, role = self._core, self._role
         core.disk.done(event)
         core.unblock(event.operation)
-        if isinstance(role, BackupRole):
+        if isinstance(role, SecondaryRole):
             role.on_done(now, event)
         elif isinstance(role, Primary):
             match event.operation:
@@ -425,19 +427,19 @@ class Replica:
         if isinstance(role, Primary):
             error = event.error if isinstance(event.error, CoordinatorError) else OutcomeUnknown(str(event.error))
             role.on_store_failed(now, error)
-        elif isinstance(role, BackupRole):
+        elif isinstance(role, SecondaryRole):
             role.on_failed(now)
 
     # Reports
 
     def _may_lag_change(self, now: Monotonic) -> bool:
-        """Return False if no follower was or is lagging, which is cheaper to check than building a report."""
+        """Return False if no secondary was or is lagging, which is cheaper to check than building a report."""
         role, settings = self._role, self._core.settings
         if not isinstance(role, Primary):
             return False
         if self._reported is None or self._reported.lagging:
             return True
-        return any(each.is_joining or each.lag_reason(now, settings) for each in role.streams.followers.values())
+        return any(each.is_joining or each.lag_reason(now, settings) for each in role.streams.secondaries.values())
 
     def _report(self, now: Monotonic) -> None:
         core, role, view = self._core, self._role, self._core.view

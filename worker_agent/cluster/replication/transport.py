@@ -1,6 +1,6 @@
 """The replication streams. Each worker opens one, on its link, to every worker that it shares a shard with.
 
-    primary                                                     backup
+    primary                                                     secondary
     send(is_response=False)      --> _Outgoing -- requests -->  Open --> on_message(is_response=False)
     on_message(is_response=True) <-- _Outgoing <-- responses -- Open <-- send(is_response=True)
 

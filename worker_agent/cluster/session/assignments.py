@@ -102,8 +102,8 @@ class AssignmentTracker:
         return tuple(sorted(job.job_id for job in self._jobs if job.rank == 0))
 
     @property
-    def jobs_backed(self) -> tuple[str, ...]:
-        """Jobs that this worker is a backup of, sorted."""
+    def jobs_standing_by(self) -> tuple[str, ...]:
+        """Jobs that this worker is a standby of, sorted."""
         return tuple(sorted(job.job_id for job in self._jobs if job.rank > 0))
 
     def epoch_seen(self, shard_id: int) -> int:

@@ -202,7 +202,7 @@ class Shards:
                 shard.feed(PrepareEpoch(epoch))
 
     def _wanted_peers(self, views: Iterable[ShardView]) -> dict[str, str]:
-        """Return the addresses of all peer replicas. Backups connect too, to be ready for promotion."""
+        """Return the addresses of all peer replicas. Secondaries connect too, to be ready for promotion."""
         names: set[str] = set()
         for view in views:
             names.update(view.in_sync, view.joining)

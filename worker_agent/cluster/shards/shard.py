@@ -34,10 +34,10 @@ from worker_agent.cluster.storage.operations import Flushed, StoreDone, StoreFai
 from worker_agent.cluster.storage.queue import CHUNK_BYTES, HUNG_WRITE_FACTOR, StoreQueue
 from worker_agent.cluster.storage.retention import describe_store
 
-BACKUP_FLUSH_FACTOR = 2
-"""Factor by which a backup replica's thresholds for flushing its write buffer exceed the primary's.
+SECONDARY_FLUSH_FACTOR = 2
+"""Factor by which a secondary replica's thresholds for flushing its write buffer exceed the primary's.
 
-A backup normally flushes at the same log positions as its primary, so that their digests can be compared. Its own
+A secondary normally flushes at the same log positions as its primary, so that their digests can be compared. Its own
 thresholds are only a fallback.
 """
 NEVER_PROMISED = Monotonic(-math.inf)
@@ -254,7 +254,7 @@ class LocalShard:
         if self._replica is None:
             self._summary = None
         elif self._queue is not None:
-            self._queue.flush_factor = 1 if self._replica.is_primary else BACKUP_FLUSH_FACTOR
+            self._queue.flush_factor = 1 if self._replica.is_primary else SECONDARY_FLUSH_FACTOR
             self._queue.buffer.keeps_log = self.view.has_absent or bool(self.view.joining)
         if self._replica is not None and (view := self._replica.view) is not None and view.epoch > self.view.epoch:
             self.view = view  # A direct handoff (replication/handoff.py) arrives before its assignment.

@@ -2,7 +2,7 @@
 
 A transaction for one record costs about 600 microseconds of CPU time; in a batch, a record costs about 40. Records are
 therefore made durable in the commit log (commit_loop.py) and kept here. Applying them only moves a position. They are
-decoded when somebody reads, which on a backup is rare, and readers then see their rows over the store's. Sizes and
+decoded when somebody reads, which on a secondary is rare, and readers then see their rows over the store's. Sizes and
 digests need the rows that they replace, so those are left to the flush.
 
 The buffer holds final values, not differences, so reads are correct before, during and after a flush. It must be

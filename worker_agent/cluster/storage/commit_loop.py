@@ -222,7 +222,7 @@ class CommitLoop:
         self._deferred |= self._next_tick
         self._next_tick.clear()
         if self._waiting or self._deferred:
-            self._schedule()  # Not at once, so that a backup sends its acks before it applies earlier records.
+            self._schedule()  # Not at once, so that a secondary sends its acks before it applies earlier records.
 
     # Flushes
 

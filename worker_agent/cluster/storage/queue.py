@@ -83,7 +83,7 @@ class StoreQueue:
         self.flush_factor = 1
         """Multiplier for the age and the size at which the buffer is flushed.
 
-        A backup replica raises it, so that it normally flushes only when its primary sends a digest to compare.
+        A secondary replica raises it, so that it normally flushes only when its primary sends a digest to compare.
         """
         self._commits = commits
         self._pool = commits.pools.stores

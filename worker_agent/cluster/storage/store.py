@@ -641,7 +641,7 @@ class ShardStore:
         with translate_errors(self.path):
             connection = self._writer.connection
             is_noted = connection.execute("SELECT 1 FROM unpurged WHERE user = x''").fetchone() is not None
-            # A write is acknowledged before the backups learn that it is committed.
+            # A write is acknowledged before the secondaries learn that it is committed.
             unapplied = list(log_records(connection, self.path, self._meta.applied + 1))
         self.release_memory()
         changes = (replication_pb2.Effects.FromString(record.payload) for record in unapplied)

@@ -55,7 +55,7 @@ class WorkerStatus:
     reports_pending: int
     """Unacknowledged launch reports."""
     jobs_owned: tuple[str, ...]
-    jobs_backed: tuple[str, ...]
+    jobs_standing_by: tuple[str, ...]
     jobs_failing: frozenset[str]
     """Jobs whose latest launch on this worker did not succeed."""
     replicas_by_role: Mapping[ReplicaRole, int] = field(default_factory=dict)
@@ -186,7 +186,7 @@ class WorkerCollector(Collector):
         yield shards
         jobs = GaugeMetricFamily(PREFIX + "jobs", "Cron jobs, by rank.", labels=("rank",))
         jobs.add_metric(("owner",), len(view.jobs_owned))
-        jobs.add_metric(("backup",), len(view.jobs_backed))
+        jobs.add_metric(("standby",), len(view.jobs_standing_by))
         yield jobs
         launches = CounterMetricFamily(PREFIX + "launches", "Finished launches, by outcome.", labels=("state",))
         for state, count in sorted(view.launches_by_outcome.items()):

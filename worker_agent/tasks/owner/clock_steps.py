@@ -75,8 +75,8 @@ def _skip_forward(owner: Owner, step_ms: int) -> None:
             row.task.expires_unix_ms += step_ms
             entry.expires_ms = row.task.expires_unix_ms
             owner.timers.unarmed.append(entry)
-            owner.table.save(entry.home, row)
-            entry.home.cut()
+            owner.table.save(entry.tenant, row)
+            entry.tenant.cut()
 
 
 def _rewind(owner: Owner, now_ms: int) -> None:

@@ -18,7 +18,7 @@ from coordinator.common.model.keys import check_user_id
 from coordinator.features.tasks.model import FINAL_STATES
 from worker_agent.common.conversation.codes import new_code
 from worker_agent.tasks.owner.secrets import RESERVED, Secrets
-from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.tenant import Tenant
 
 CONNECTIONS_MAX = 100
 _PREFIX = f"{RESERVED}connection/"
@@ -31,44 +31,46 @@ class Connections:
         self._clock = clock
         self._secrets = stored
 
-    def read(self, home: Home, name: str) -> ConnectionRow:
+    def read(self, tenant: Tenant, name: str) -> ConnectionRow:
         """Return a connection's row. It is empty if none is stored, or if it comes from another cluster."""
         try:
-            return ConnectionRow.FromString(self._secrets.load(home, _PREFIX + check_name(name)))
+            return ConnectionRow.FromString(self._secrets.load(tenant, _PREFIX + check_name(name)))
         except Refused:  # It cannot be decrypted. Connecting again replaces it.
             return ConnectionRow()
 
-    def write(self, home: Home, change: ConnectionWrite) -> None:
+    def write(self, tenant: Tenant, change: ConnectionWrite) -> None:
         """Replace a connection's row if it still has `change.expected_revision`.
 
         Repeating the write changes nothing. Raises VersionConflict or PayloadTooLarge.
         """
-        check_user_id(home.user)
-        revision = self.read(home, change.name).revision
+        check_user_id(tenant.user)
+        revision = self.read(tenant, change.name).revision
         if revision and revision == change.row.revision:
             return
         if revision != change.expected_revision:
             raise VersionConflict(f"connection {change.name!r} has changed; read it again")
         if change.row.ByteSize() > ROW_BYTES_MAX:
             raise PayloadTooLarge(f"the tokens of connection {change.name!r} exceed {ROW_BYTES_MAX} bytes")
-        if not revision and len(self._names(home)) == CONNECTIONS_MAX:
-            raise InvalidRequest(f"user {home.user[:100]!r} already has {CONNECTIONS_MAX} connections; disconnect one")
-        self._store(home, change.name, change.row)
+        if not revision and len(self._names(tenant)) == CONNECTIONS_MAX:
+            raise InvalidRequest(
+                f"user {tenant.user[:100]!r} already has {CONNECTIONS_MAX} connections; disconnect one"
+            )
+        self._store(tenant, change.name, change.row)
 
-    def delete(self, home: Home, name: str) -> OAuthGrant:
+    def delete(self, tenant: Tenant, name: str) -> OAuthGrant:
         """Delete a connection and its sign-in links. Return its OAuth grant, possibly empty, for revocation."""
-        grant = self.read(home, name).grant
-        self._store(home, name, ConnectionRow())
+        grant = self.read(tenant, name).grant
+        self._store(tenant, name, ConnectionRow())
         return grant
 
-    def grants(self, home: Home) -> list[OAuthGrant]:
+    def grants(self, tenant: Tenant) -> list[OAuthGrant]:
         """Return a user's OAuth grants, ordered by connection name. A user who is being erased has none."""
-        if home.generation.is_erasing:
+        if tenant.generation.is_erasing:
             return []
-        rows = [self.read(home, name) for name in self._names(home)]
+        rows = [self.read(tenant, name) for name in self._names(tenant)]
         return [row.grant for row in rows if row.HasField("grant")]
 
-    def receive(self, home: Home, turn: Task, request: ReceiveAuthorizationRequest) -> ReceiveAuthorizationResponse:
+    def receive(self, tenant: Tenant, turn: Task, request: ReceiveAuthorizationRequest) -> ReceiveAuthorizationResponse:
         """Store the OAuth redirect for a turn's sign-in link, and return the confirmation code for the browser.
 
         Only that browser knows the authorization code, so only it can repeat the request, as a reload does.
@@ -76,7 +78,7 @@ class Connections:
         Raises:
             Refused: The OAuth `state` is wrong, used or too old, or its turn no longer waits.
         """
-        row = self.read(home, request.name)
+        row = self.read(tenant, request.name)
         link = next((each for each in row.links if _is_equal(each.state, request.state)), None)
         if link is None or not self._accepts(link, turn, request):
             raise Refused(RefusalReason.PRECONDITION, "the link is unknown, used or expired; ask for another")
@@ -84,8 +86,8 @@ class Connections:
             link.response.CopyFrom(request.response)
             link.confirmation_code = new_code()
             row.revision = secrets.token_hex(8)
-            self._store(home, request.name, row)
-        return ReceiveAuthorizationResponse(user=home.user, link_id=link.id, confirmation_code=link.confirmation_code)
+            self._store(tenant, request.name, row)
+        return ReceiveAuthorizationResponse(user=tenant.user, link_id=link.id, confirmation_code=link.confirmation_code)
 
     def _accepts(self, link: ConnectionLink, turn: Task, request: ReceiveAuthorizationRequest) -> bool:
         if turn.state in FINAL_STATES or turn.cancel_requested:
@@ -94,12 +96,12 @@ class Connections:
             return _is_equal(link.response.code, request.response.code)
         return self._clock.wall_ms() <= link.created_unix_ms + 1000 * STATE_TTL_S
 
-    def _names(self, home: Home) -> list[str]:
-        return self._secrets.names(home, _PREFIX, CONNECTIONS_MAX)
+    def _names(self, tenant: Tenant) -> list[str]:
+        return self._secrets.names(tenant, _PREFIX, CONNECTIONS_MAX)
 
-    def _store(self, home: Home, name: str, row: ConnectionRow) -> None:
+    def _store(self, tenant: Tenant, name: str, row: ConnectionRow) -> None:
         is_empty = not row.HasField("grant") and not row.links
-        self._secrets.store(home, _PREFIX + name, None if is_empty else row.SerializeToString())
+        self._secrets.store(tenant, _PREFIX + name, None if is_empty else row.SerializeToString())
 
 
 def _is_equal(stored: str, given: str) -> bool:

@@ -24,7 +24,7 @@ from worker_agent.cluster.state.writes import PendingWrite
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.node import TaskNode
 from worker_agent.tasks.owner.requests import Job
-from worker_agent.tasks.owner.store.home import Home, RowBatch, Shard, Unreadable
+from worker_agent.tasks.owner.store.tenant import RowBatch, Shard, Tenant, Unreadable
 
 T = TypeVar("T")
 _log = logging.getLogger(__name__)
@@ -167,43 +167,43 @@ class Driver:
                 self._end_tick()
             self._request_tick()
 
-    async def ask(self, home: Home, event: Callable[[], T], *, is_change: bool = False) -> T:
+    async def ask(self, tenant: Tenant, event: Callable[[], T], *, is_change: bool = False) -> T:
         """Like `apply`, but return or raise only once all changes that the result depends on are durable.
 
         Raises:
             NotPrimary: The owner was discarded. For a change that may have been stored, OutcomeUnknown.
         """
-        if home.shard not in self._tenure_of:
+        if tenant.shard not in self._tenure_of:
             raise NotPrimary(_REPLACED)
-        self.node.context.operations[home.name] += 1
+        self.node.context.operations[tenant.name] += 1
         try:
             result = self.apply(event)
         except CoordinatorError:
-            await self.settle(home)  # A refusal, too, may rest on a change that is not durable.
+            await self.settle(tenant)  # A refusal, too, may rest on a change that is not durable.
             raise
-        await self.settle(home, is_change=is_change)
+        await self.settle(tenant, is_change=is_change)
         return result
 
-    def in_groups(self, homes: Iterator[Home], size: int) -> Iterator[list[Home]]:
-        """Yield `homes` in lists of up to `size`, advancing the iterator within `apply`. Raises like `apply`."""
-        while group := self.apply(lambda: list(islice(homes, size))):
+    def in_groups(self, tenants: Iterator[Tenant], size: int) -> Iterator[list[Tenant]]:
+        """Yield `tenants` in lists of up to `size`, advancing the iterator within `apply`. Raises like `apply`."""
+        while group := self.apply(lambda: list(islice(tenants, size))):
             yield group
 
-    def settle(self, home: Home, *, is_change: bool = False) -> asyncio.Future[None]:
-        """Return a future that is done once a home's changes so far are durable. It fails like `ask`."""
+    def settle(self, tenant: Tenant, *, is_change: bool = False) -> asyncio.Future[None]:
+        """Return a future that is done once a tenant's changes so far are durable. It fails like `ask`."""
         answer: asyncio.Future[None] = self._loop.create_future()
-        tenure = self._tenure_of.get(home.shard)
+        tenure = self._tenure_of.get(tenant.shard)
         if tenure is None:
             answer.set_exception(_owner_gone(_REPLACED, is_change=is_change))
             return answer
         tenure.answers[answer] = is_change
-        home.later(self._answer, tenure, answer)
+        tenant.later(self._answer, tenure, answer)
         self._request_tick()
         return answer
 
-    def settle_all(self, homes: Collection[Home]) -> Awaitable[object]:
-        """Like `settle`, for a change in several homes."""
-        answers = [self.settle(home, is_change=True) for home in homes]
+    def settle_all(self, tenants: Collection[Tenant]) -> Awaitable[object]:
+        """Like `settle`, for a change in several tenants."""
+        answers = [self.settle(tenant, is_change=True) for tenant in tenants]
         return answers[0] if len(answers) == 1 else asyncio.gather(*answers)
 
     @staticmethod
@@ -228,12 +228,12 @@ class Driver:
         return NotPrimary("the owner of the task is restarting")
 
     def _fail_unreadable(self, error: Unreadable) -> None:
-        tenure = self._tenure_of.get(error.home.shard)
+        tenure = self._tenure_of.get(error.tenant.shard)
         if tenure is None:
             return
         if not tenure.storage.report_corruption(error.cause):  # The next owner reads the same rows, and must skip them.
-            _log.error("the tasks of user %r are unavailable: %s", error.home.user, error)
-            self.node.context.corrupt[error.home.name] = error.cause
+            _log.error("the tasks of user %r are unavailable: %s", error.tenant.user, error)
+            self.node.context.corrupt[error.tenant.name] = error.cause
         self.discard(tenure.owner, str(error))
 
     # Ticks
@@ -290,24 +290,24 @@ class Driver:
 
     def _submit(self, batch: RowBatch) -> bool:
         """Start to make a batch durable. Return True if it already is."""
-        home = batch.home
-        tenure = self._tenure_of.get(home.shard)
+        tenant = batch.tenant
+        tenure = self._tenure_of.get(tenant.shard)
         if tenure is None:  # An earlier batch of this tick has failed.
             self._drop_state_writes(batch)
             return False
         storage = tenure.storage
         durable: asyncio.Future[Any]
         try:
-            others = storage.pending_writes(home.name) if batch.awaits_state else ()
+            others = storage.pending_writes(tenant.name) if batch.awaits_state else ()
             if batch.rows or batch.state_writes:
-                durable = storage.submit(home.name, batch.rows, batch.state_writes)
+                durable = storage.submit(tenant.name, batch.rows, batch.state_writes)
             elif others or not storage.may_read():
                 durable = asyncio.ensure_future(storage.barrier())
             else:
                 return True
         except Exception as error:
             self._drop_state_writes(batch)
-            self._fail(Unreadable(home, error) if isinstance(error, CorruptData) else error, tenure.owner)
+            self._fail(Unreadable(tenant, error) if isinstance(error, CorruptData) else error, tenure.owner)
             return False
         if others:
             durable = asyncio.ensure_future(_after(others, durable))
@@ -331,11 +331,11 @@ class Driver:
             self._complete(batch)
 
     def _complete(self, batch: RowBatch) -> None:
-        tenure = self._tenure_of.get(batch.home.shard)
+        tenure = self._tenure_of.get(batch.tenant.shard)
         if tenure is None:
             return
         try:
-            self.apply(batch.home.complete, batch)
+            self.apply(batch.tenant.complete, batch)
         except CoordinatorError as error:  # The batch's other effects have not run.
             self.discard(tenure.owner, str(error))
 

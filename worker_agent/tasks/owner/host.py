@@ -46,7 +46,7 @@ from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.node import TaskNode
 from worker_agent.tasks.owner.pacing import Pacer
 from worker_agent.tasks.owner.scheduler import Scheduler
-from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.store.timers import TimerKey
 
 TAKEOVER_WAIT_S = 2.0
@@ -143,9 +143,9 @@ class Owners:
         pacer = Pacer(self.node.context.settings.recurring_per_s)
         self._jobs = Jobs(self.driver, cluster, Scheduler(self.driver, cluster, pacer=pacer))
 
-    async def search(self, home: Home, search: ThreadSearch, scope: Scope) -> ThreadMatches:
+    async def search(self, tenant: Tenant, search: ThreadSearch, scope: Scope) -> ThreadMatches:
         """Return a page of the messages in a user's threads that match a search. See `Jobs.search`."""
-        return await self._jobs.search(home, search, scope)
+        return await self._jobs.search(tenant, search, scope)
 
     async def close(self) -> None:
         """Discard all owners."""
@@ -229,10 +229,10 @@ class Owners:
         self._has_loaded.set()  # Wakes those who wait now.
         self._has_loaded.clear()
         _log.debug("shard %d: took over %d queued or running tasks", shard.shard_id, len(owner.table.entries))
-        while not owner.homes.is_counted:
+        while not owner.tenants.is_counted:
             async with self._counting:
                 await asyncio.sleep(0)
-                self.driver.apply(owner.homes.count_page)
+                self.driver.apply(owner.tenants.count_page)
         settings = owner.context.settings
         period_s = min(SWEEP_S_MAX, settings.result_ttl_s / 2, settings.dead_letter_ttl_s / 2)
         while True:
@@ -243,7 +243,7 @@ class Owners:
         """Wait until the next retention sweep: for `period_s`, or less if the shard is over its storage budget."""
         await asyncio.sleep(min(period_s, SWEEP_S_MIN))
         grown = asyncio.Event()
-        owner.homes.on_over_budget = grown.set
+        owner.tenants.on_over_budget = grown.set
         if owner.retention.is_over_budget:  # Its tasks may be too young to delete, and that age is counted in leases.
             await asyncio.sleep(min(period_s, owner.context.settings.lease_s) / 2)
         else:
@@ -266,10 +266,10 @@ class Owners:
         if owner is None:
             return
         with suppress(CoordinatorError):  # The next owner finds the rows.
-            home = self.driver.apply(owner.home, user)
-            if not home.generation.is_erasing:  # Otherwise this write deletes them.
+            tenant = self.driver.apply(owner.tenant, user)
+            if not tenant.generation.is_erasing:  # Otherwise this write deletes them.
                 for key in timer_keys:
-                    self.driver.apply(owner.schedules.on_timer_written, home, TimerKey.parse(key).name)
+                    self.driver.apply(owner.schedules.on_timer_written, tenant, TimerKey.parse(key).name)
 
     def _on_erasure(self, user: str, generation: bytes) -> None:
         shard = self._shards.locate(key_hash(user))
@@ -330,7 +330,7 @@ class Owners:
 
     async def confirmed(self) -> list[Owner]:
         """Return the loaded owners whose shards confirm in time that they have no other primary."""
-        answers = {each: self.driver.settle(each.homes.gate) for each in self.node.owners if each.shard.is_loaded}
+        answers = {each: self.driver.settle(each.tenants.gate) for each in self.node.owners if each.shard.is_loaded}
         if answers:
             await asyncio.wait(answers.values(), timeout=TAKEOVER_WAIT_S / 2)
         current = []
@@ -363,7 +363,7 @@ class Owners:
         if not self._tasks or not dispatcher.pools:
             return None
         pools = [pool_samples(each, now_s, now_ms) for each in dispatcher.pools.values()]
-        shards = sum(each.shard.is_loaded and each.homes.is_counted for each in self.node.owners)
+        shards = sum(each.shard.is_loaded and each.tenants.is_counted for each in self.node.owners)
         return DispatcherSamples(shards=shards, pools=pools, usage=dispatcher.usage())
 
     @property

@@ -40,7 +40,7 @@ from worker_agent.tasks.owner.requests import (
 )
 from worker_agent.tasks.owner.scheduler import RunChecks, Scheduler
 from worker_agent.tasks.owner.store import indexes
-from worker_agent.tasks.owner.store.home import Home, Shard, Unreadable
+from worker_agent.tasks.owner.store.tenant import Shard, Tenant, Unreadable
 from worker_agent.tasks.owner.threads.search import search_threads
 
 CONFIRM_S = 0.1
@@ -79,18 +79,18 @@ class Jobs:
         """Start a job in the background."""
         match job:
             case CheckChild():
-                self._spawn(job.attempt.home.shard, partial(self._check_child, job))
+                self._spawn(job.attempt.tenant.shard, partial(self._check_child, job))
             case Watch():
-                self._spawn(job.attempt.home.shard, partial(self._watch, job))
+                self._spawn(job.attempt.tenant.shard, partial(self._watch, job))
             case Search():
-                self._spawn(job.attempt.home.shard, partial(self._answer_search, job))
+                self._spawn(job.attempt.tenant.shard, partial(self._answer_search, job))
             case SendOutbox():
-                self._spawn(job.home.shard, partial(self._send_outbox, job))
+                self._spawn(job.tenant.shard, partial(self._send_outbox, job))
             case Recheck():
                 task_ids = [each for each in job.task_ids if each not in self._rechecking]
                 self._spawn(job.shard, partial(self._recheck, task_ids))
             case VisitSchedule():
-                self._spawn(job.home.shard, partial(self._scheduler.visit, home=job.home, name=job.name))
+                self._spawn(job.tenant.shard, partial(self._scheduler.visit, tenant=job.tenant, name=job.name))
             case RewindSchedules():
                 self._spawn(job.shard, self._scheduler.visit_all)
             case Probe():
@@ -127,44 +127,44 @@ class Jobs:
 
     async def _send_outbox(self, job: SendOutbox, owner: Owner) -> None:
         outbox = owner.outbox
-        home = job.home
+        tenant = job.tenant
         backoff = Backoff(0.05, 5.0)
-        destination = outbox.destination(home, job.key_hash)
+        destination = outbox.destination(tenant, job.key_hash)
         # An erasure drops the destination. A later outbox message creates another, which has its own job.
-        while destination is not None and outbox.destination(home, job.key_hash) is destination:
-            page = await self._driver.ask(home, partial(outbox.next_page, home, job.key_hash))
+        while destination is not None and outbox.destination(tenant, job.key_hash) is destination:
+            page = await self._driver.ask(tenant, partial(outbox.next_page, tenant, job.key_hash))
             if not page:
                 return
             try:
                 replies = await self._cluster.deliver(job.key_hash, list(page.values()))
             except CoordinatorError:
-                self._driver.apply(outbox.on_unreachable, home)
+                self._driver.apply(outbox.on_unreachable, tenant)
                 await asyncio.sleep(backoff.next_s())
                 continue
             backoff.reset()
-            self._driver.apply(outbox.on_delivered, home, job.key_hash, dict(zip(page, replies, strict=True)))
+            self._driver.apply(outbox.on_delivered, tenant, job.key_hash, dict(zip(page, replies, strict=True)))
 
     # Searches
 
-    async def search(self, home: Home, search: ThreadSearch, scope: Scope) -> ThreadMatches:
+    async def search(self, tenant: Tenant, search: ThreadSearch, scope: Scope) -> ThreadMatches:
         """Return a page of the messages in a user's threads that match a search.
 
         It reads a snapshot without the pending writes. A user's searches run one at a time, whoever has asked.
         """
-        async with self._searching.setdefault(home.user, asyncio.Lock()):
-            if home.shard not in self._driver.node.owner_of:
+        async with self._searching.setdefault(tenant.user, asyncio.Lock()):
+            if tenant.shard not in self._driver.node.owner_of:
                 raise NotPrimary("the user's shard has moved while the search was waiting")
-            with home.shard.reader().snapshot() as snapshot:
+            with tenant.shard.reader().snapshot() as snapshot:
                 return await search_threads(
-                    snapshot, user=home.user, search=search, scope=scope, pause=self._search_budget.wait
+                    snapshot, user=tenant.user, search=search, scope=scope, pause=self._search_budget.wait
                 )
 
     async def _answer_search(self, job: Search, _owner: Owner) -> None:
         attempt = job.attempt
         try:
-            reply = AttemptReply(thread_matches=await self.search(attempt.home, job.search, Scope()))
+            reply = AttemptReply(thread_matches=await self.search(attempt.tenant, job.search, Scope()))
         except CorruptData as error:
-            self._driver.apply(_give_up_home, attempt.home, error)
+            self._driver.apply(_give_up_tenant, attempt.tenant, error)
             return
         except CoordinatorError as error:
             reply = AttemptReply(error=encode_error(error))
@@ -232,7 +232,7 @@ class Jobs:
         self._driver.apply(owner.awaits.on_watched, attempt, awaited.id, AttemptReply(error=error))
         # Cancel the blocked child. If it ran later, it could create the same cycle again.
         if cycles.blocked_task(cycle) and awaited.parent_id == victim.id:
-            self._driver.apply(owner.outbox.post, attempt.home, OutboxMessage(cancel=awaited.id, sender_id=victim.id))
+            self._driver.apply(owner.outbox.post, attempt.tenant, OutboxMessage(cancel=awaited.id, sender_id=victim.id))
 
     # Instances
 
@@ -254,30 +254,30 @@ class Jobs:
     # Retention
 
     async def sweep(self, owner: Owner) -> None:
-        """Delete the finished tasks that are past retention or over the shard's storage budget. Evict idle homes."""
+        """Delete the finished tasks that are past retention or over the shard's storage budget. Evict idle tenants."""
         excess_bytes: dict[str, int] = {}
         if owner.retention.is_over_budget:  # Delete nothing early on an estimate.
             excess_bytes = owner.retention.excess_bytes(await self._measure(owner))
-        due_names = await self._find_due_homes(owner)
+        due_names = await self._find_due_tenants(owner)
         for name in sorted(due_names.union(excess_bytes)):
-            await self._sweep_home(owner, name, excess_bytes.get(name, 0))
-        self._driver.apply(owner.release_idle_homes)
+            await self._sweep_tenant(owner, name, excess_bytes.get(name, 0))
+        self._driver.apply(owner.release_idle_tenants)
 
     async def _measure(self, owner: Owner) -> dict[str, int]:
-        """Correct the estimate of a shard's size, and return the size of each home that has tasks."""
-        homes = owner.homes
+        """Correct the estimate of a shard's size, and return the size of each tenant that has tasks."""
+        tenants = owner.tenants
         sizes = {}
         throttle = WalkThrottle()
         async with self._measuring:
-            estimate_bytes = homes.stored_bytes
-            for name, size_bytes in homes.measure():
+            estimate_bytes = tenants.stored_bytes
+            for name, size_bytes in tenants.measure():
                 if size_bytes:
                     sizes[name] = size_bytes
                 await throttle.step()
-            homes.stored_bytes += sum(sizes.values()) - estimate_bytes  # This keeps what was added meanwhile.
+            tenants.stored_bytes += sum(sizes.values()) - estimate_bytes  # This keeps what was added meanwhile.
         return sizes
 
-    async def _find_due_homes(self, owner: Owner) -> set[str]:
+    async def _find_due_tenants(self, owner: Owner) -> set[str]:
         """Return the user ids and system keys that have finished tasks past their retention period."""
         due: set[str] = set()
         throttle = WalkThrottle()
@@ -288,20 +288,20 @@ class Jobs:
                 await throttle.step()
         return due
 
-    async def _sweep_home(self, owner: Owner, name: str, excess_bytes: int) -> None:
-        home = self._driver.apply(owner.homes.find, name)
-        if home is None:
+    async def _sweep_tenant(self, owner: Owner, name: str, excess_bytes: int) -> None:
+        tenant = self._driver.apply(owner.tenants.find, name)
+        if tenant is None:
             return
         for index in retention.SWEPT_INDEXES:
             after = ""
-            while indexes.may_have_tasks(home, index):
-                select = partial(owner.retention.select, home, index, after=after, excess_bytes=excess_bytes)
+            while indexes.may_have_tasks(tenant, index):
+                select = partial(owner.retention.select, tenant, index, after=after, excess_bytes=excess_bytes)
                 page = self._driver.apply(select)
                 excess_bytes -= page.size_bytes
                 if page.task_ids:
                     statuses = await self._cluster.statuses(page.relatives)
                     await self._driver.ask(
-                        home, partial(owner.retention.delete_unneeded, home, page.task_ids, statuses)
+                        tenant, partial(owner.retention.delete_unneeded, tenant, page.task_ids, statuses)
                     )
                 await asyncio.sleep(0)
                 after = page.after
@@ -309,9 +309,9 @@ class Jobs:
                     break
 
 
-def _give_up_home(home: Home, error: CorruptData) -> None:
-    """Raise Unreadable, as `Home.read` does, so that the driver hands the shard to a replica that is intact."""
-    raise Unreadable(home, error)
+def _give_up_tenant(tenant: Tenant, error: CorruptData) -> None:
+    """Raise Unreadable, as `Tenant.read` does, so that the driver hands the shard to a replica that is intact."""
+    raise Unreadable(tenant, error)
 
 
 async def connect(address: str) -> str:

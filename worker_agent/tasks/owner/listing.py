@@ -1,7 +1,7 @@
 """List the newest tasks of several owners that match some filters. Pure.
 
 The tasks in memory and each index of each shard are *sources*, which are merged by sequence number. So a short listing
-reads few rows, however many users there are. A listing for one user reads the indexes of that home instead.
+reads few rows, however many users there are. A listing for one user reads the indexes of that tenant instead.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _STATE_OF_PHASE: dict[Phase | None, TaskState.ValueType] = {
 class _Candidate(NamedTuple):
     sequence: int
     owner: Owner
-    home_name: str
+    tenant_name: str
     token: str
 
 
@@ -123,8 +123,8 @@ def list_tasks(
             page.is_truncated = True
             break
         row = _read_row(candidate)
-        # Only a task with a wanted name is worth loading its home, which also tells whether it is being erased.
-        if row and wanted.matches_names(row.task) and candidate.owner.homes.find(candidate.home_name):
+        # Only a task with a wanted name is worth loading its tenant, which also tells whether it is being erased.
+        if row and wanted.matches_names(row.task) and candidate.owner.tenants.find(candidate.tenant_name):
             task = candidate.owner.queries.explain(row)
             if wanted.matches_task(task):
                 found[task.id] = views.for_list(views.publish(task))
@@ -137,15 +137,15 @@ def list_tasks(
 
 
 def _read_row(candidate: _Candidate) -> TaskRow | None:
-    home = candidate.owner.homes.peek(candidate.home_name)
-    return candidate.owner.table.row(home, home.task_id(candidate.token)) if home else None
+    tenant = candidate.owner.tenants.peek(candidate.tenant_name)
+    return candidate.owner.table.row(tenant, tenant.task_id(candidate.token)) if tenant else None
 
 
 def _newest_in_memory(owners: list[Owner], wanted: _Filter, count: int) -> list[_Candidate]:
     if wanted.states <= model.FINAL_STATES:
         return []
     candidates = [
-        _Candidate(sequence=entry.sequence, owner=owner, home_name=entry.home.name, token=token_of(entry.id))
+        _Candidate(sequence=entry.sequence, owner=owner, tenant_name=entry.tenant.name, token=token_of(entry.id))
         for owner in owners
         for entry in owner.table.entries.values()
         if wanted.matches_entry(entry)
@@ -155,25 +155,25 @@ def _newest_in_memory(owners: list[Owner], wanted: _Filter, count: int) -> list[
 
 def _index_sources(owner: Owner, wanted: _Filter) -> list[Iterable[_Candidate]]:
     if wanted.user:
-        return [_read_home(owner, wanted.user, index=index, wanted=wanted) for index in wanted.indexes]
+        return [_read_tenant(owner, wanted.user, index=index, wanted=wanted) for index in wanted.indexes]
     prefixes = tuple(map(indexes.prefix_of, wanted.indexes))
-    unsaved = [_candidate(owner, each) for each in owner.homes.unsaved_keys(INDEX) if each.key.startswith(prefixes)]
+    unsaved = [_candidate(owner, each) for each in owner.tenants.unsaved_keys(INDEX) if each.key.startswith(prefixes)]
     unsaved = [each for each in unsaved if wanted.first_sequence <= each.sequence <= wanted.last_sequence]
     unsaved.sort(key=_BY_SEQUENCE, reverse=True)
     return [unsaved, *(_read_shard(owner, prefix, wanted) for prefix in prefixes)]
 
 
-def _read_home(owner: Owner, user: str, *, index: Index, wanted: _Filter) -> Iterator[_Candidate]:
+def _read_tenant(owner: Owner, user: str, *, index: Index, wanted: _Filter) -> Iterator[_Candidate]:
     is_here = owner.first_hash <= key_hash(user) <= owner.last_hash
-    home = owner.homes.find(user) if is_here else None
-    if home and indexes.may_have_tasks(home, index):
-        for entry in indexes.newest_first(home, index, first=wanted.first_sequence, last=wanted.last_sequence):
-            yield _Candidate(sequence=entry.sequence, owner=owner, home_name=user, token=token_of(entry.task_id))
+    tenant = owner.tenants.find(user) if is_here else None
+    if tenant and indexes.may_have_tasks(tenant, index):
+        for entry in indexes.newest_first(tenant, index, first=wanted.first_sequence, last=wanted.last_sequence):
+            yield _Candidate(sequence=entry.sequence, owner=owner, tenant_name=user, token=token_of(entry.task_id))
 
 
 def _read_shard(owner: Owner, prefix: str, wanted: _Filter) -> Iterator[_Candidate]:
     end = IndexedKey(f"{prefix}{wanted.last_sequence + 1:014x}", "")
-    for entry in owner.homes.walk(prefix, after=end, is_reversed=True):
+    for entry in owner.tenants.walk(prefix, after=end, is_reversed=True):
         candidate = _candidate(owner, entry)
         if candidate.sequence < wanted.first_sequence:
             return
@@ -182,4 +182,4 @@ def _read_shard(owner: Owner, prefix: str, wanted: _Filter) -> Iterator[_Candida
 
 def _candidate(owner: Owner, entry: IndexedKey) -> _Candidate:
     token = entry.key.rpartition("/")[2]
-    return _Candidate(sequence=indexes.sequence_of(entry.key), owner=owner, home_name=entry.user, token=token)
+    return _Candidate(sequence=indexes.sequence_of(entry.key), owner=owner, tenant_name=entry.user, token=token)

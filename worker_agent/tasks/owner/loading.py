@@ -1,6 +1,6 @@
 """Take over a shard: read its queued and running tasks into memory. Pure.
 
-The shard's key index says which homes have such tasks or undelivered outbox messages. No other home is loaded.
+The shard's key index says which tenants have such tasks or undelivered outbox messages. No other tenant is loaded.
 No task is queued before all are read, so that they start in the order in which the previous owner had them.
 """
 
@@ -20,12 +20,12 @@ from worker_agent.tasks.owner.queueing.lines import Lines
 from worker_agent.tasks.owner.queueing.messages import UNSTORED_OUTPUTS_MAX
 from worker_agent.tasks.owner.queueing.placement import Placement
 from worker_agent.tasks.owner.residents import Residents
-from worker_agent.tasks.owner.store.home import Home, Shard
-from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.rows import LIVE, OUTBOX
 from worker_agent.tasks.owner.store.sequences import Sequences
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Shard, Tenant
+from worker_agent.tasks.owner.store.tenants import Tenants
 from worker_agent.tasks.owner.store.timers import Timers
 
 QUEUED_PER_SLICE = 1_000
@@ -56,7 +56,7 @@ class Loader:
         context: OwnerContext,
         *,
         shard: Shard,
-        homes: Homes,
+        tenants: Tenants,
         table: TaskTable,
         timers: Timers,
         sequences: Sequences,
@@ -68,7 +68,7 @@ class Loader:
     ) -> None:
         self._context = context
         self._shard = shard
-        self._homes = homes
+        self._tenants = tenants
         self._table = table
         self._timers = timers
         self._sequences = sequences
@@ -82,13 +82,13 @@ class Loader:
 
     def load(self) -> Iterator[None]:
         """Adopt the running tasks and queue the others. Yields between bounded pieces of work."""
-        self._homes.stored_bytes = self._homes.gate.read(lambda reader: reader.total_bytes())
-        self._homes.count_page()  # For a small shard, this is all.
+        self._tenants.stored_bytes = self._tenants.gate.read(lambda reader: reader.total_bytes())
+        self._tenants.count_page()  # For a small shard, this is all.
         self._timers.rewind(0)
-        for home in self._homes.having(LIVE):
-            yield from self._load_home(home)
-        for home in self._homes.having(OUTBOX):
-            self._outbox.load(home)
+        for tenant in self._tenants.having(LIVE):
+            yield from self._load_tenant(tenant)
+        for tenant in self._tenants.having(OUTBOX):
+            self._outbox.load(tenant)
             yield
 
         for running in self._running:
@@ -104,12 +104,12 @@ class Loader:
         self._placement.lend_classes()
         self._shard.is_loaded = True
 
-    def _load_home(self, home: Home) -> Iterator[None]:
+    def _load_tenant(self, tenant: Tenant) -> Iterator[None]:
         in_lines: list[_Placed] = []
         after = ""
-        while page := home.scan(LIVE, after):
+        while page := tenant.scan(LIVE, after):
             for stored in page:
-                placed = self._load_task(home, TaskRow.FromString(stored.value))
+                placed = self._load_task(tenant, TaskRow.FromString(stored.value))
                 if placed.line:
                     in_lines.append(placed)
             after = page[-1].key
@@ -121,11 +121,11 @@ class Loader:
                 line.reserved[placed.entry] = UNSTORED_OUTPUTS_MAX
                 self._placement.move(placed.entry, Phase.TAKEN)
 
-    def _load_task(self, home: Home, row: TaskRow) -> _Placed:
+    def _load_task(self, tenant: Tenant, row: TaskRow) -> _Placed:
         task = row.task
-        entry = LiveTask(task, home, self._table.source)
+        entry = LiveTask(task, tenant, self._table.source)
         self._table.entries[task.id] = entry
-        home.live_bytes += row.counted_bytes
+        tenant.live_bytes += row.counted_bytes
         self._sequences.note(row.place)
         if entry.is_resident:
             self._residents.register(entry)

@@ -1,8 +1,8 @@
 """Assemble the owner of one shard's tasks from its parts. Pure. README.md says what each part does.
 
-The parts change memory and add rows to their home's batch (see store/home.py). A call that raises CoordinatorError has
-changed nothing. The caller delays its reply with `Home.later`, submits the batches that `end_tick` returns, and reports
-each durable one to `Home.complete`.
+The parts change memory and add rows to their tenant's batch (see store/tenant.py). A call that raises CoordinatorError
+has changed nothing. The caller delays its reply with `Tenant.later`, submits the batches that `end_tick` returns, and
+reports each durable one to `Tenant.complete`.
 
 No part knows the `Owner`. Each gets the parts below it as arguments, and `_connect` has the few upward calls.
 """
@@ -30,7 +30,6 @@ from worker_agent.tasks.owner.attempts.requests import Requests
 from worker_agent.tasks.owner.attempts.writes import Writes
 from worker_agent.tasks.owner.connections import Connections
 from worker_agent.tasks.owner.context import OwnerContext
-from worker_agent.tasks.owner.followers import Followers, Subscriber
 from worker_agent.tasks.owner.loading import Loader
 from worker_agent.tasks.owner.operations.acceptance import Acceptance
 from worker_agent.tasks.owner.operations.codes import Codes
@@ -49,19 +48,20 @@ from worker_agent.tasks.owner.queueing.messages import Messages
 from worker_agent.tasks.owner.queueing.placement import Placement
 from worker_agent.tasks.owner.reading.queries import Queries
 from worker_agent.tasks.owner.reading.reasons import Reasons
-from worker_agent.tasks.owner.reading.task_follower import TaskFollower
-from worker_agent.tasks.owner.reading.thread_follower import ThreadFollower
+from worker_agent.tasks.owner.reading.task_subscriber import TaskSubscriber
+from worker_agent.tasks.owner.reading.thread_subscriber import ThreadSubscriber
 from worker_agent.tasks.owner.residents import Residents
 from worker_agent.tasks.owner.retention import Retention
 from worker_agent.tasks.owner.schedules import Schedules
 from worker_agent.tasks.owner.secrets import Secrets
-from worker_agent.tasks.owner.store.home import Home, RowBatch, Shard
-from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.indexes import Indexes
 from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.sequences import Sequences
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import RowBatch, Shard, Tenant
+from worker_agent.tasks.owner.store.tenants import Tenants
 from worker_agent.tasks.owner.store.timers import Timers
+from worker_agent.tasks.owner.subscribers import Subscriber, Subscribers
 from worker_agent.tasks.owner.threads.answers import Answers
 from worker_agent.tasks.owner.threads.changes import ThreadChanges
 from worker_agent.tasks.owner.threads.deletion import ThreadDeletion
@@ -94,31 +94,33 @@ class Owner:
     def _build_store(self, reader: Callable[[], Reader]) -> None:
         context = self.context
         self.shard = Shard(reader, context)
-        self.homes = Homes(self.shard, context.dispatcher, context.corrupt)
-        self.indexes = Indexes(self.homes, context.settings)
-        self.table = TaskTable(homes=self.homes, indexes=self.indexes, settings=context.settings, source=self)
-        self.timers = Timers(self.homes)
+        self.tenants = Tenants(self.shard, context.dispatcher, context.corrupt)
+        self.indexes = Indexes(self.tenants, context.settings)
+        self.table = TaskTable(tenants=self.tenants, indexes=self.indexes, settings=context.settings, source=self)
+        self.timers = Timers(self.tenants)
         self.sequences = Sequences(context.clock.wall_ms())
 
     def _build_features(self) -> None:
         context = self.context
-        self.followers = Followers()
-        self.outbox = Outbox(context, sequences=self.sequences, followers=self.followers)
+        self.subscribers = Subscribers()
+        self.outbox = Outbox(context, sequences=self.sequences, subscribers=self.subscribers)
         self.secrets = Secrets(context)
         self.connections = Connections(context.clock, self.secrets)
-        self.schedules = Schedules(context, homes=self.homes, table=self.table, timers=self.timers)
+        self.schedules = Schedules(context, tenants=self.tenants, table=self.table, timers=self.timers)
         self.retention = Retention(
-            context, homes=self.homes, table=self.table, indexes=self.indexes, timers=self.timers
+            context, tenants=self.tenants, table=self.table, indexes=self.indexes, timers=self.timers
         )
         self.residents = Residents(
-            context, homes=self.homes, table=self.table, timers=self.timers, sequences=self.sequences
+            context, tenants=self.tenants, table=self.table, timers=self.timers, sequences=self.sequences
         )
         self.threads = ThreadReader(self.table)
-        self.transcripts = Transcripts(context, sequences=self.sequences, outbox=self.outbox, followers=self.followers)
+        self.transcripts = Transcripts(
+            context, sequences=self.sequences, outbox=self.outbox, subscribers=self.subscribers
+        )
         self.summaries = Summaries(context, table=self.table, outbox=self.outbox, transcripts=self.transcripts)
         self.refusals = Refusals(table=self.table, transcripts=self.transcripts)
         self.turns = Turns(self.transcripts, summaries=self.summaries, refusals=self.refusals)
-        self.reasons = Reasons(context, homes=self.homes, table=self.table, residents=self.residents)
+        self.reasons = Reasons(context, tenants=self.tenants, table=self.table, residents=self.residents)
         self.notices = ChannelNotices(
             context, table=self.table, timers=self.timers, transcripts=self.transcripts, reasons=self.reasons
         )
@@ -131,10 +133,10 @@ class Owner:
             sequences=self.sequences,
             lines=self.lines,
             residents=self.residents,
-            followers=self.followers,
+            subscribers=self.subscribers,
         )
         self.messages = Messages(
-            context.dispatcher, table=self.table, placement=self.placement, followers=self.followers
+            context.dispatcher, table=self.table, placement=self.placement, subscribers=self.subscribers
         )
 
     def _build_operations(self) -> None:
@@ -149,7 +151,7 @@ class Owner:
             sequences=self.sequences,
             placement=self.placement,
             propagation=self.propagation,
-            followers=self.followers,
+            subscribers=self.subscribers,
             outbox=self.outbox,
             turns=self.turns,
             schedules=self.schedules,
@@ -159,7 +161,7 @@ class Owner:
         self.answers = Answers(self.transcripts)
         self.control = Control(
             context,
-            homes=self.homes,
+            tenants=self.tenants,
             table=self.table,
             placement=self.placement,
             propagation=self.propagation,
@@ -173,7 +175,7 @@ class Owner:
         self.withdrawals = Withdrawals(table=self.table, transcripts=self.transcripts, cancel=self.control.cancel)
         self.acceptance = Acceptance(
             context,
-            homes=self.homes,
+            tenants=self.tenants,
             table=self.table,
             sequences=self.sequences,
             lines=self.lines,
@@ -187,7 +189,7 @@ class Owner:
             notices=self.notices,
         )
         self.inbox = Inbox(
-            homes=self.homes,
+            tenants=self.tenants,
             table=self.table,
             placement=self.placement,
             acceptance=self.acceptance,
@@ -202,10 +204,14 @@ class Owner:
             table=self.table,
             placement=self.placement,
             schedules=self.schedules,
-            followers=self.followers,
+            subscribers=self.subscribers,
         )
         self.thread_deletion = ThreadDeletion(
-            context.clock, table=self.table, timers=self.timers, followers=self.followers, cancel=self.control.cancel
+            context.clock,
+            table=self.table,
+            timers=self.timers,
+            subscribers=self.subscribers,
+            cancel=self.control.cancel,
         )
         self.wakeups = Wakeups(
             context,
@@ -231,7 +237,7 @@ class Owner:
             context,
             table=self.table,
             placement=self.placement,
-            followers=self.followers,
+            subscribers=self.subscribers,
             residents=self.residents,
             awaits=self.awaits,
             notices=self.notices,
@@ -239,7 +245,7 @@ class Owner:
         )
         commits = Commits(
             context,
-            homes=self.homes,
+            tenants=self.tenants,
             schedules=self.schedules,
             messages=self.messages,
             children=self.children,
@@ -258,11 +264,11 @@ class Owner:
         writes = Writes(
             context.clock,
             table=self.table,
-            followers=self.followers,
+            subscribers=self.subscribers,
             residents=self.residents,
             thread_changes=thread_changes,
             leases=self.leases,
-            limits=WriteLimits(self.homes, context.settings.history_bytes_max),
+            limits=WriteLimits(self.tenants, context.settings.history_bytes_max),
             commits=commits,
         )
         requests = Requests(
@@ -298,7 +304,7 @@ class Owner:
         loader = Loader(
             self.context,
             shard=self.shard,
-            homes=self.homes,
+            tenants=self.tenants,
             table=self.table,
             timers=self.timers,
             sequences=self.sequences,
@@ -320,111 +326,111 @@ class Owner:
         for batch in self.shard.batches:
             for write in batch.state_writes:
                 self.context.overlay.drop(write)
-        self.followers.close()
+        self.subscribers.close()
         # The parts refer to each other, and a quiet worker can go for days without a full garbage collection.
-        for home in self.homes.by_name.values():
-            self._forget(home)
-        self.homes.close()
+        for tenant in self.tenants.by_name.values():
+            self._forget(tenant)
+        self.tenants.close()
         self.table.entries = {}
         self.timers.heap = []
         self.shard.batches = []
 
     def erase(self, user: str, generation: UserGeneration) -> None:
         """Forget a user whose rows are being deleted. Attempts are revoked, and readers see their tasks cancelled."""
-        home = self.homes.get(user)
-        was_erasing = home.generation.is_erasing
-        home.generation = generation
+        tenant = self.tenants.get(user)
+        was_erasing = tenant.generation.is_erasing
+        tenant.generation = generation
         if generation.is_erasing and not generation.keeps_access:
-            home.is_suspended = False
-        self.homes.forget_totals(home)
+            tenant.is_suspended = False
+        self.tenants.forget_totals(tenant)
         if was_erasing:  # This is a later write of the same erasure.
             return
-        for follower in self.followers.of(home):
-            follower.end_erased()
-        for entry in self.table.entries_of(home):
+        for subscriber in self.subscribers.of(tenant):
+            subscriber.end_erased()
+        for entry in self.table.entries_of(tenant):
             if entry.attempt:
                 entry.attempt.revoke("its user was erased")
                 self.leases.detach(entry.attempt)
             self.placement.move(entry, None)
             del self.table.entries[entry.id]
         self.table.cached_rows.clear()
-        home.live_bytes = 0
-        self._forget(home)
+        tenant.live_bytes = 0
+        self._forget(tenant)
 
-    def _forget(self, home: Home) -> None:
+    def _forget(self, tenant: Tenant) -> None:
         for part in (self.timers, self.lines, self.residents, self.schedules, self.outbox):
-            part.forget(home)
+            part.forget(tenant)
 
-    def release_idle_homes(self) -> None:
-        """Take the homes that nothing uses out of memory."""
-        self.timers.release_homes()
-        self.homes.release_unused()
+    def release_idle_tenants(self) -> None:
+        """Take the tenants that nothing uses out of memory."""
+        self.timers.release_tenants()
+        self.tenants.release_unused()
 
     # The most common calls of the services. For others, they use the parts.
 
-    def home(self, name: str) -> Home:
-        """Return the `Home` that holds the task rows of a user id or system key. Raises CorruptData."""
-        return self.homes.get(name)
+    def tenant(self, name: str) -> Tenant:
+        """Return the `Tenant` that holds the task rows of a user id or system key. Raises CorruptData."""
+        return self.tenants.get(name)
 
-    def find(self, task_id: str) -> tuple[Home, TaskRow]:
-        """Return a task's home and row. Raises TaskNotFound."""
+    def find(self, task_id: str) -> tuple[Tenant, TaskRow]:
+        """Return a task's tenant and row. Raises TaskNotFound."""
         return self.table.find(task_id)
 
     def accept(self, submission: TaskSubmission, *, is_in_order: bool = True, now_ms: int = 0) -> bool:
         """Store a submission as a new task. Return False if the task already exists. See `Acceptance.accept`."""
         return self.acceptance.accept(submission, is_in_order=is_in_order, now_ms=now_ms)
 
-    def signal(self, home: Home, row: TaskRow, signal: TaskSignal) -> None:
+    def signal(self, tenant: Tenant, row: TaskRow, signal: TaskSignal) -> None:
         """Store a signal, and notify or wake its task. See `Control.signal` for the errors."""
-        self.control.signal(home, row, signal)
+        self.control.signal(tenant, row, signal)
 
-    def cancel(self, home: Home, row: TaskRow, *, is_descendant: bool = False) -> None:
+    def cancel(self, tenant: Tenant, row: TaskRow, *, is_descendant: bool = False) -> None:
         """Cancel a task and its descendants. See `Control.cancel`."""
-        self.control.cancel(home, row, is_descendant=is_descendant)
+        self.control.cancel(tenant, row, is_descendant=is_descendant)
 
-    def redrive(self, home: Home, row: TaskRow) -> None:
+    def redrive(self, tenant: Tenant, row: TaskRow) -> None:
         """Queue a dead letter or an expired task again. See `Control.redrive` for the errors."""
-        self.control.redrive(home, row)
+        self.control.redrive(tenant, row)
 
-    def keep_replies(self, home: Home, row: TaskRow) -> None:
+    def keep_replies(self, tenant: Tenant, row: TaskRow) -> None:
         """Resume a task that a changed model call has paused, with its recorded replies. See `Control.keep_replies`."""
-        self.control.keep_replies(home, row)
+        self.control.keep_replies(tenant, row)
 
-    def keep_replies_ahead(self, home: Home, row: TaskRow, difference_id: str) -> bool:
+    def keep_replies_ahead(self, tenant: Tenant, row: TaskRow, difference_id: str) -> bool:
         """Let a waiting task reuse its recorded model replies despite a code change that has not paused it yet.
 
         Return whether this applies to the task. See `Control.keep_replies_ahead`.
         """
-        return self.control.keep_replies_ahead(home, row, difference_id)
+        return self.control.keep_replies_ahead(tenant, row, difference_id)
 
     def follow_task(
-        self, home: Home, row: TaskRow, *, after: TaskOutput | None, wake: Callable[[Subscriber], None]
-    ) -> TaskFollower:
+        self, tenant: Tenant, row: TaskRow, *, after: TaskOutput | None, wake: Callable[[Subscriber], None]
+    ) -> TaskSubscriber:
         """Return a new reader of a task. `after` is its cursor, or None if it wants only the final record."""
-        return TaskFollower(
-            home,
+        return TaskSubscriber(
+            tenant,
             row,
             after=after,
             wake=wake,
             clock=self.context.clock,
             table=self.table,
-            followers=self.followers,
+            subscribers=self.subscribers,
             outbox=self.outbox,
             queries=self.queries,
             reasons=self.reasons,
         )
 
     def follow_thread(
-        self, home: Home, cursor: ThreadCursor, *, scope: Scope, wake: Callable[[Subscriber], None]
-    ) -> ThreadFollower:
+        self, tenant: Tenant, cursor: ThreadCursor, *, scope: Scope, wake: Callable[[Subscriber], None]
+    ) -> ThreadSubscriber:
         """Return a new reader of a thread. Raises InvalidRequest."""
-        return ThreadFollower(
-            home,
+        return ThreadSubscriber(
+            tenant,
             cursor,
             scope=scope,
             wake=wake,
             table=self.table,
-            followers=self.followers,
+            subscribers=self.subscribers,
             threads=self.threads,
             reasons=self.reasons,
         )
@@ -467,12 +473,12 @@ class Owner:
 
     def end_tick(self) -> list[RowBatch]:
         """Set the alarms of newly queued tasks, and return the batches to submit, in order."""
-        self.timers.end_tick(self.context.clock.wall_ms(), targets=len(self.table.entries) + len(self.homes.by_name))
+        self.timers.end_tick(self.context.clock.wall_ms(), targets=len(self.table.entries) + len(self.tenants.by_name))
         self.table.cached_rows.clear()
         batches = self.shard.batches
         self.shard.batches = []
         for batch in batches:
-            batch.home.close_batch()
+            batch.tenant.close_batch()
         return batches
 
 

@@ -32,8 +32,8 @@ from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.loops import find_loop
 from worker_agent.tasks.owner.machine import Owner, first_timer_ms, owners_with_work
 from worker_agent.tasks.owner.requests import Probe, Recheck
-from worker_agent.tasks.owner.store.home import RowBatch, Shard
 from worker_agent.tasks.owner.store.live import OwnerAttempt
+from worker_agent.tasks.owner.store.tenant import RowBatch, Shard
 
 CHECK_S = 0.25
 """The interval at which running attempts are checked for expired leases, unsaved output and long waits."""
@@ -65,7 +65,7 @@ class TaskNode:
         self.dispatcher = context.dispatcher
         self.owners: list[Owner] = []
         self.owner_of: dict[Shard, Owner] = {}
-        """The owner of each shard, for homes, attempts and jobs, which refer only to their shard."""
+        """The owner of each shard, for tenants, attempts and jobs, which refer only to their shard."""
         self.wake_at_s = math.inf
         self._clock = context.clock
         self._clock_steps = ClockSteps(context)
@@ -151,7 +151,7 @@ class TaskNode:
         for attempt in _attempts(instance):
             if not attempt.is_current:
                 continue
-            leases = self.owner_of[attempt.home.shard].leases
+            leases = self.owner_of[attempt.tenant.shard].leases
             if _has_restarted(attempt):
                 leases.lose(attempt, "restarted")
             else:
@@ -169,7 +169,7 @@ class TaskNode:
             return
         for attempt in _attempts(instance):
             if attempt.is_current and not attempt.offer:  # One that was never sent is withdrawn, and not lost.
-                self.owner_of[attempt.home.shard].leases.lose(attempt, "is dead: it refused a connection")
+                self.owner_of[attempt.tenant.shard].leases.lose(attempt, "is dead: it refused a connection")
 
     def end_probe(self, instance: AttachedInstance) -> None:
         """Record that the TCP probe of a disconnected instance has ended, so that another may start."""
@@ -183,8 +183,8 @@ class TaskNode:
             attempt = attempts.get(message.attempt_id)
             # Ignore unknown attempts, which may have a new owner. If not, the instance lists them in `strays`.
             if attempt and not attempt.offer:
-                self.context.operations[attempt.home.name] += 1
-                self.owner_of[attempt.home.shard].receiver.receive(attempt, message)
+                self.context.operations[attempt.tenant.name] += 1
+                self.owner_of[attempt.tenant.shard].receiver.receive(attempt, message)
         if frame.is_heartbeat:
             held = [attempts[each] for each in set(frame.held) if each in attempts]
             self._on_heartbeat(instance, held, frame.sent_s)
@@ -199,16 +199,16 @@ class TaskNode:
         ids_by_shard: defaultdict[Shard, list[int]] = defaultdict(list)
         for attempt in held:
             attempt.heard_at_s = instance.heard_at_s
-            ids_by_shard[attempt.home.shard].append(attempt.id)
+            ids_by_shard[attempt.tenant.shard].append(attempt.id)
         # A confirmation lets attempts start steps, so only an owner that is known to be current may send it.
         for shard, ids in ids_by_shard.items():
-            self.owner_of[shard].homes.gate.later(instance.confirm, Confirmation(sent_s=sent_s, attempt_ids=ids))
+            self.owner_of[shard].tenants.gate.later(instance.confirm, Confirmation(sent_s=sent_s, attempt_ids=ids))
 
     def _on_stray(self, attempt: OwnerAttempt) -> None:
         """Reclaim an attempt whose instance does not know which worker owns it, at most once per `suspect_s`."""
         attempt.heard_at_s = attempt.instance.heard_at_s
         if attempt.heard_at_s >= attempt.reclaimed_at_s + self._suspect_s:
-            self.owner_of[attempt.home.shard].leases.reclaim(attempt)
+            self.owner_of[attempt.tenant.shard].leases.reclaim(attempt)
 
     def _revoke_unknown(self, instance: AttachedInstance, attempt_id: int, task_id: str) -> None:
         """Revoke an attempt that is not current here, if its task's owner is here."""
@@ -315,7 +315,7 @@ class TaskNode:
 
     def _keep(self, owner: Owner, attempt: OwnerAttempt, now_s: float) -> None:
         if now_s >= attempt.store_at_s:
-            owner.table.save(attempt.home, attempt.row)
+            owner.table.save(attempt.tenant, attempt.row)
         if not attempt.instance.wake:
             return
         # A connected instance that does not mention an attempt may think that another worker owns it.

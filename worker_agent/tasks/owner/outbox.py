@@ -2,7 +2,7 @@
 
 A message submits a child, sends a signal, cancels a task, asks for an outcome (`watch`) or announces one (`wake`).
 
-A message for the sender's own home is applied in the same write. Any other is stored as an outbox row, and is resent
+A message for the sender's own tenant is applied in the same write. Any other is stored as an outbox row, and is resent
 until it is answered. Applying a message twice changes nothing. Each destination (a key hash) has its own job that sends
 its messages in order, so a destination that is down delays no other.
 """
@@ -17,12 +17,12 @@ from coordinator.api.v1.dispatch_pb2 import AttemptReply, OutboxMessage
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.features.tasks import model
 from worker_agent.tasks.owner.context import OwnerContext
-from worker_agent.tasks.owner.followers import Followers
 from worker_agent.tasks.owner.requests import SendOutbox
 from worker_agent.tasks.owner.store import sequences
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.rows import AFTER_HEX, OUTBOX
 from worker_agent.tasks.owner.store.sequences import Sequences
+from worker_agent.tasks.owner.store.tenant import Tenant
+from worker_agent.tasks.owner.subscribers import Subscribers
 
 PAGE_MESSAGES = 16
 OnReply = Callable[[AttemptReply], None]
@@ -52,7 +52,7 @@ class OutboxKey(NamedTuple):
 
 @dataclass(eq=False)
 class Destination:
-    """A key hash that a `SendOutbox` job is sending one home's messages to."""
+    """A key hash that a `SendOutbox` job is sending one tenant's messages to."""
 
     on_reply: dict[str, OnReply] = field(default_factory=dict)
     """By the row key of an outbox message, the callback that receives its reply."""
@@ -62,78 +62,78 @@ class Outbox:
     """The undelivered messages of one shard."""
 
     apply_here: Callable[[OutboxMessage], AttemptReply]
-    """Applies a message for the sender's own home. `Owner` sets it, because applying a message can post others."""
+    """Applies a message for the sender's own tenant. `Owner` sets it, because applying a message can post others."""
 
-    def __init__(self, context: OwnerContext, *, sequences: Sequences, followers: Followers) -> None:
+    def __init__(self, context: OwnerContext, *, sequences: Sequences, subscribers: Subscribers) -> None:
         self._context = context
         self._sequences = sequences
-        self._followers = followers
-        self.destinations: dict[Home, dict[int, Destination]] = {}
-        """By home and key hash. A home is here only while it is sending."""
-        self._unborn: dict[Home, dict[str, set[str]]] = {}
-        """By home and parent task id, the row keys of the undelivered messages that submit its committed children."""
+        self._subscribers = subscribers
+        self.destinations: dict[Tenant, dict[int, Destination]] = {}
+        """By tenant and key hash. A tenant is here only while it is sending."""
+        self._unborn: dict[Tenant, dict[str, set[str]]] = {}
+        """By tenant and parent task id, the row keys of the undelivered messages that submit its committed children."""
 
-    def post(self, home: Home, message: OutboxMessage, on_reply: OnReply | None = None) -> None:
+    def post(self, tenant: Tenant, message: OutboxMessage, on_reply: OnReply | None = None) -> None:
         """Send a message. `on_reply` is not called if the owner changes first. Raises TaskNotFound for a bad id."""
         key_hash = model.task_hash(addressee(message))
-        if key_hash == home.hash:
+        if key_hash == tenant.hash:
             reply = self.apply_here(message)
             if on_reply:
                 on_reply(reply)
             return
         key = OutboxKey(key_hash, self._sequences.next(self._context.clock.wall_ms())).encode()
-        home.put(key, message.SerializeToString())
-        destination = self._start_sending(home, key_hash)
+        tenant.put(key, message.SerializeToString())
+        destination = self._start_sending(tenant, key_hash)
         if on_reply:
             destination.on_reply[key] = on_reply
         elif message.HasField("submission"):
-            by_sender = self._unborn.setdefault(home, {})
+            by_sender = self._unborn.setdefault(tenant, {})
             by_sender.setdefault(message.sender_id, set()).add(key)
 
-    def has_unborn_children(self, home: Home, task_id: str) -> bool:
+    def has_unborn_children(self, tenant: Tenant, task_id: str) -> bool:
         """Return whether a task has committed children whose submissions are not delivered yet.
 
         Until they are, readers must not see the task's end, because its result may name a child that does not exist.
         """
-        return task_id in self._unborn.get(home, ())
+        return task_id in self._unborn.get(tenant, ())
 
-    def load(self, home: Home) -> None:
+    def load(self, tenant: Tenant) -> None:
         """Start sending the messages that an earlier owner has left."""
         after = ""
-        while first := home.scan(OUTBOX, after, 1):
+        while first := tenant.scan(OUTBOX, after, 1):
             key_hash = OutboxKey.parse(first[0].key).key_hash
-            self._start_sending(home, key_hash)
+            self._start_sending(tenant, key_hash)
             prefix = _prefix_of(key_hash)
             after = prefix + AFTER_HEX
-            (last,) = home.scan_back(prefix, after, 1)
+            (last,) = tenant.scan_back(prefix, after, 1)
             self._sequences.note(OutboxKey.parse(last.key).sequence)  # Later messages must sort after these.
 
-    def forget(self, home: Home) -> None:
-        """Stop sending a home's messages."""
-        self.destinations.pop(home, None)
-        self._unborn.pop(home, None)
+    def forget(self, tenant: Tenant) -> None:
+        """Stop sending a tenant's messages."""
+        self.destinations.pop(tenant, None)
+        self._unborn.pop(tenant, None)
 
-    def _start_sending(self, home: Home, key_hash: int) -> Destination:
-        destinations = self.destinations.setdefault(home, {})
+    def _start_sending(self, tenant: Tenant, key_hash: int) -> Destination:
+        destinations = self.destinations.setdefault(tenant, {})
         if key_hash not in destinations:
             destinations[key_hash] = Destination()
-            self._context.jobs.append(SendOutbox(home, key_hash))
+            self._context.jobs.append(SendOutbox(tenant, key_hash))
         return destinations[key_hash]
 
     # For the job that sends to one destination
 
-    def destination(self, home: Home, key_hash: int) -> Destination | None:
-        """Return the state of the job that sends a home's messages to a key hash, or None if no job should run."""
-        return self.destinations.get(home, {}).get(key_hash)
+    def destination(self, tenant: Tenant, key_hash: int) -> Destination | None:
+        """Return the state of the job that sends a tenant's messages to a key hash, or None if no job should run."""
+        return self.destinations.get(tenant, {}).get(key_hash)
 
-    def next_page(self, home: Home, key_hash: int) -> dict[str, OutboxMessage]:
+    def next_page(self, tenant: Tenant, key_hash: int) -> dict[str, OutboxMessage]:
         """Return the oldest messages for a destination by key, which may be sent once they are durable.
 
         If there are none, the job must stop. The next message starts another.
         """
-        rows = [] if home.generation.is_erasing else home.scan(_prefix_of(key_hash), limit=PAGE_MESSAGES)
+        rows = [] if tenant.generation.is_erasing else tenant.scan(_prefix_of(key_hash), limit=PAGE_MESSAGES)
         if not rows:
-            self._stop_sending(home, key_hash)
+            self._stop_sending(tenant, key_hash)
             return {}
         page = {}
         for stored in next(model.batches(rows, lambda each: len(each.value))):
@@ -144,36 +144,36 @@ class Outbox:
             page[stored.key] = message
         return page
 
-    def _stop_sending(self, home: Home, key_hash: int) -> None:
-        destinations = self.destinations.get(home, {})
+    def _stop_sending(self, tenant: Tenant, key_hash: int) -> None:
+        destinations = self.destinations.get(tenant, {})
         destinations.pop(key_hash, None)
         if not destinations:
-            self.destinations.pop(home, None)
+            self.destinations.pop(tenant, None)
 
-    def on_delivered(self, home: Home, key_hash: int, replies: dict[str, AttemptReply]) -> None:
+    def on_delivered(self, tenant: Tenant, key_hash: int, replies: dict[str, AttemptReply]) -> None:
         """Delete messages that have been answered, and pass the replies on. `replies` is by the messages' keys."""
-        if not home.generation.is_erasing:  # Otherwise the rows are being deleted, and nobody waits.
-            destination = self.destination(home, key_hash)
+        if not tenant.generation.is_erasing:  # Otherwise the rows are being deleted, and nobody waits.
+            destination = self.destination(tenant, key_hash)
             for key, reply in replies.items():
-                home.put(key, None)
+                tenant.put(key, None)
                 if destination and key in destination.on_reply:
                     on_reply = destination.on_reply.pop(key)
                     on_reply(reply)
-        self._release_senders(home, list(replies))
+        self._release_senders(tenant, list(replies))
 
-    def on_unreachable(self, home: Home) -> None:
-        """Stop hiding the results of a home's tasks that have undelivered children, because a delivery has failed."""
-        self._release_senders(home, [key for keys in self._unborn.get(home, {}).values() for key in keys])
+    def on_unreachable(self, tenant: Tenant) -> None:
+        """Stop hiding the results of a tenant's tasks that have undelivered children, because a delivery has failed."""
+        self._release_senders(tenant, [key for keys in self._unborn.get(tenant, {}).values() for key in keys])
 
-    def _release_senders(self, home: Home, keys: Sequence[str]) -> None:
-        by_sender = self._unborn.get(home, {})
+    def _release_senders(self, tenant: Tenant, keys: Sequence[str]) -> None:
+        by_sender = self._unborn.get(tenant, {})
         for task_id, undelivered in list(by_sender.items()):
             undelivered.difference_update(keys)
             if not undelivered:
                 del by_sender[task_id]
-                self._followers.notify(home, task_id)
+                self._subscribers.notify(tenant, task_id)
         if not by_sender:
-            self._unborn.pop(home, None)
+            self._unborn.pop(tenant, None)
 
 
 def _prefix_of(key_hash: int) -> str:

@@ -10,8 +10,8 @@ from typing import NamedTuple, TypeAlias
 from coordinator.api.v1.dispatch_pb2 import ChildRequest, OutboxMessage
 from coordinator.api.v1.thread_pb2 import ThreadSearch
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
-from worker_agent.tasks.owner.store.home import Home, Shard
 from worker_agent.tasks.owner.store.live import OwnerAttempt
+from worker_agent.tasks.owner.store.tenant import Shard, Tenant
 
 
 class CheckChild(NamedTuple):
@@ -39,9 +39,9 @@ class Search(NamedTuple):
 
 
 class SendOutbox(NamedTuple):
-    """Deliver a home's stored outbox messages to the owner of `key_hash`, until none is left."""
+    """Deliver a tenant's stored outbox messages to the owner of `key_hash`, until none is left."""
 
-    home: Home
+    tenant: Tenant
     key_hash: int
 
 
@@ -55,7 +55,7 @@ class Recheck(NamedTuple):
 class VisitSchedule(NamedTuple):
     """Evaluate a schedule whose timer has fired; see `Scheduler.visit`."""
 
-    home: Home
+    tenant: Tenant
     name: str
 
 

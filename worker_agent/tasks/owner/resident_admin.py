@@ -18,11 +18,11 @@ from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.obstacles import ended_attempts
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.reading.reasons import SUSPENDED_REASON
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.rows import RESIDENT
+from worker_agent.tasks.owner.store.tenant import Tenant
 
-HOMES_PER_SLICE = 50
+TENANTS_PER_SLICE = 50
 ERROR_CHARS_MAX = 500
 """The length to which a listed resident's error is cut, so that a page fits into one message. The log has the rest."""
 _REPORTED_STATES = get_args(ResidentState)
@@ -54,19 +54,19 @@ def list_residents(owners: list[Owner], request: ListResidentsRequest, page: Lis
         if _ORDER(listed) <= previous or request.name not in ("", listed.name):
             continue
         previous = _ORDER(listed)  # One that is being written is in two sources.
-        home = listed.owner.homes.find(listed.user)
-        value = home.get(RESIDENT + listed.name) if home else None
-        if home and value is not None:
-            page.residents.append(_describe(listed.owner, home, name=listed.name, row=ResidentRow.FromString(value)))
+        tenant = listed.owner.tenants.find(listed.user)
+        value = tenant.get(RESIDENT + listed.name) if tenant else None
+        if tenant and value is not None:
+            page.residents.append(_describe(listed.owner, tenant, name=listed.name, row=ResidentRow.FromString(value)))
             if len(page.residents) > limit:
                 return
-        if count % HOMES_PER_SLICE == 0:
+        if count % TENANTS_PER_SLICE == 0:
             yield
 
 
 def _of_user(owner: Owner, user: str) -> list[_Listed]:
-    home = owner.homes.find(user)
-    return [_listed(owner, IndexedKey(key, user)) for key in home.keys(RESIDENT)] if home else []
+    tenant = owner.tenants.find(user)
+    return [_listed(owner, IndexedKey(key, user)) for key in tenant.keys(RESIDENT)] if tenant else []
 
 
 def _of_shard(owner: Owner, *, name: str, from_user: str) -> list[Iterable[_Listed]]:
@@ -74,24 +74,24 @@ def _of_shard(owner: Owner, *, name: str, from_user: str) -> list[Iterable[_List
 
     The key index groups users by resident name, so there is one iterable per name, and one for pending writes.
     """
-    unsaved = [_listed(owner, entry) for entry in owner.homes.unsaved_keys(RESIDENT)]
+    unsaved = [_listed(owner, entry) for entry in owner.tenants.unsaved_keys(RESIDENT)]
     keys = [RESIDENT + name] if name else _distinct_keys(owner)
     return [sorted(unsaved, key=_ORDER), *(_with_key(owner, key, from_user) for key in keys)]
 
 
 def _distinct_keys(owner: Owner) -> list[str]:
     keys = []
-    entry = next(owner.homes.walk(RESIDENT), None)
+    entry = next(owner.tenants.walk(RESIDENT), None)
     while entry:
         keys.append(entry.key)
-        entry = next(owner.homes.walk(RESIDENT, after=IndexedKey(entry.key + "\0", "")), None)
+        entry = next(owner.tenants.walk(RESIDENT, after=IndexedKey(entry.key + "\0", "")), None)
     return keys
 
 
 def _with_key(owner: Owner, key: str, from_user: str) -> Iterator[_Listed]:
     if from_user and owner.first_hash <= key_hash(from_user) <= owner.last_hash:  # The walk begins after this user.
         yield _listed(owner, IndexedKey(key, from_user))
-    for entry in owner.homes.walk(key, after=IndexedKey(key, from_user)):
+    for entry in owner.tenants.walk(key, after=IndexedKey(key, from_user)):
         if entry.key != key:
             return
         yield _listed(owner, entry)
@@ -101,9 +101,9 @@ def _listed(owner: Owner, entry: IndexedKey) -> _Listed:
     return _Listed(user=entry.user, name=entry.key.removeprefix(RESIDENT), owner=owner)
 
 
-def _describe(owner: Owner, home: Home, *, name: str, row: ResidentRow) -> ResidentInfo:
+def _describe(owner: Owner, tenant: Tenant, *, name: str, row: ResidentRow) -> ResidentInfo:
     info = ResidentInfo(
-        user=home.user,
+        user=tenant.user,
         name=name,
         task_id=row.task_id,
         tokens=row.tokens,
@@ -111,10 +111,10 @@ def _describe(owner: Owner, home: Home, *, name: str, row: ResidentRow) -> Resid
         error=row.error[:ERROR_CHARS_MAX],
         wake_unix_ms=row.wake_unix_ms,
     )
-    resident = owner.residents.find(home, name)
+    resident = owner.residents.find(tenant, name)
     if resident:
         _add_task(info, owner, resident.entry)
-    elif home.is_suspended:
+    elif tenant.is_suspended:
         info.state = "held"
         info.reason = SUSPENDED_REASON
     else:
@@ -139,7 +139,7 @@ def _add_task(info: ResidentInfo, owner: Owner, entry: LiveTask) -> None:
         info.cost_usd += task.attempts[-1].cost_usd
     elif entry.phase is Phase.READY:
         info.state = "waiting for memory"
-    elif entry.phase is Phase.DELAYED and not (last_ended.is_over_quota or entry.home.is_suspended):
+    elif entry.phase is Phase.DELAYED and not (last_ended.is_over_quota or entry.tenant.is_suspended):
         info.state = "backing off"
         info.error = last_ended.error[:ERROR_CHARS_MAX]
         info.reason = ""
@@ -148,15 +148,15 @@ def _add_task(info: ResidentInfo, owner: Owner, entry: LiveTask) -> None:
         info.state = "held"
 
 
-def restart(owner: Owner, home: Home, name: str) -> None:
+def restart(owner: Owner, tenant: Tenant, name: str) -> None:
     """Restart a resident. Raises Refused if it has never run, is no longer declared, or its user is suspended."""
-    subject = f"resident {name[:100]!r} of user {home.user[:100]!r}"
+    subject = f"resident {name[:100]!r} of user {tenant.user[:100]!r}"
     if not owner.residents.declared_memory_mb(name):
         raise Refused(
             RefusalReason.NOT_FOUND, f"the app has no resident {name[:100]!r}; see `clusterctl residents list`"
         )
-    if home.generation.is_erasing or home.get(RESIDENT + name) is None:
+    if tenant.generation.is_erasing or tenant.get(RESIDENT + name) is None:
         raise Refused(RefusalReason.NOT_FOUND, f"{subject} has never run; see `clusterctl residents list`")
-    if home.is_suspended:
+    if tenant.is_suspended:
         raise Refused(RefusalReason.PRECONDITION, f"cannot restart {subject}: {SUSPENDED_REASON}")
-    owner.residents.restart(home, name)
+    owner.residents.restart(tenant, name)

@@ -29,12 +29,12 @@ from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.admission import DURATION_S_MAX
 from worker_agent.tasks.owner.context import OwnerContext
-from worker_agent.tasks.owner.store.home import Home
-from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.rows import RESIDENT
 from worker_agent.tasks.owner.store.sequences import Sequences
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
+from worker_agent.tasks.owner.store.tenants import Tenants
 from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
 
 READY_STATES = ("idle", "busy")
@@ -54,7 +54,7 @@ class Queues(Protocol):
     """What residents need of `Placement`, which describes these methods."""
 
     def add(self, entry: LiveTask, row: TaskRow) -> None: ...
-    def place(self, home: Home, row: TaskRow) -> None: ...
+    def place(self, tenant: Tenant, row: TaskRow) -> None: ...
     def release(self, entry: LiveTask) -> None: ...
     def move(self, entry: QueueEntry, phase: Phase | None) -> None: ...
 
@@ -81,29 +81,29 @@ class Residents:
     """
 
     def __init__(
-        self, context: OwnerContext, *, homes: Homes, table: TaskTable, timers: Timers, sequences: Sequences
+        self, context: OwnerContext, *, tenants: Tenants, table: TaskTable, timers: Timers, sequences: Sequences
     ) -> None:
         self._context = context
         self._clock = context.clock
-        self._homes = homes
+        self._tenants = tenants
         self._table = table
         self._timers = timers
         self._sequences = sequences
-        self.by_home: dict[Home, dict[str, LiveResident]] = {}
-        """The residents with an unfinished task, by home and resident name. A home without any is left out."""
+        self.by_tenant: dict[Tenant, dict[str, LiveResident]] = {}
+        """The residents with an unfinished task, by tenant and resident name. A tenant without any is left out."""
 
-    def find(self, home: Home, name: str) -> LiveResident | None:
+    def find(self, tenant: Tenant, name: str) -> LiveResident | None:
         """Return a resident's in-memory state, or None unless its task is queued or running."""
-        return self.by_home.get(home, {}).get(name)
+        return self.by_tenant.get(tenant, {}).get(name)
 
     def register(self, entry: LiveTask) -> None:
         """Take note of a resident's new or loaded task."""
-        self.by_home.setdefault(entry.home, {})[entry.name] = LiveResident(entry)
+        self.by_tenant.setdefault(entry.tenant, {})[entry.name] = LiveResident(entry)
         self.update_memory(entry)
 
-    def forget(self, home: Home) -> None:
-        """Drop what memory holds of a home's residents."""
-        self.by_home.pop(home, None)
+    def forget(self, tenant: Tenant) -> None:
+        """Drop what memory holds of a tenant's residents."""
+        self.by_tenant.pop(tenant, None)
 
     def declared_memory_mb(self, name: str) -> int:
         """Return a resident's memory limit, or 0 if the catalog has no such resident."""
@@ -116,53 +116,53 @@ class Residents:
 
     # Rows
 
-    def _write(self, home: Home, name: str, row: ResidentRow, *, wake_ms: int = 0) -> None:
+    def _write(self, tenant: Tenant, name: str, row: ResidentRow, *, wake_ms: int = 0) -> None:
         """Store a resident's row, and set its wake-up timer to the Unix time `wake_ms`. 0 deletes the timer."""
         if row.wake_unix_ms:
-            self._timers.delete(home, TimerKey(row.wake_unix_ms, TimerKind.RESIDENT, name))
+            self._timers.delete(tenant, TimerKey(row.wake_unix_ms, TimerKind.RESIDENT, name))
         if wake_ms:
-            self._timers.put(home, TimerKey(wake_ms, TimerKind.RESIDENT, name))
+            self._timers.put(tenant, TimerKey(wake_ms, TimerKind.RESIDENT, name))
         row.wake_unix_ms = wake_ms
-        self._count_failing(home, name, row)
-        home.put(RESIDENT + name, row.SerializeToString())
+        self._count_failing(tenant, name, row)
+        tenant.put(RESIDENT + name, row.SerializeToString())
 
-    def _count_failing(self, home: Home, name: str, row: ResidentRow) -> None:
-        """Keep a failing resident in its home's totals, so that its alert needs no task and outlasts a failover."""
+    def _count_failing(self, tenant: Tenant, name: str, row: ResidentRow) -> None:
+        """Keep a failing resident in its tenant's totals, so that its alert needs no task and outlasts a failover."""
         if row.counted_as:
-            self._homes.count(home, row.counted_as, size_bytes=0, sign=-1)
+            self._tenants.count(tenant, row.counted_as, size_bytes=0, sign=-1)
             row.counted_as = ""
         definition = self._context.catalog.tasks.get(name)
-        if row.failures and definition and not home.is_suspended:
+        if row.failures and definition and not tenant.is_suspended:
             row.counted_as = RestingKey(pool=definition.pool, priority=0, kind=FAILING, stage=name).encode()
-            self._homes.count(home, row.counted_as, size_bytes=0, sign=1)
+            self._tenants.count(tenant, row.counted_as, size_bytes=0, sign=1)
 
     # Starting
 
-    def wake(self, home: Home, name: str) -> None:
+    def wake(self, tenant: Tenant, name: str) -> None:
         """Create and queue the task that runs a resident program, unless it has an unfinished one."""
-        if self.find(home, name):
+        if self.find(tenant, name):
             return
-        row = _read(home, name)
+        row = _read(tenant, name)
         now_ms = self._clock.wall_ms()
         if not self.declared_memory_mb(name):
-            self._write(home, name, row, wake_ms=now_ms + round(1000 * UNKNOWN_RETRY_S))
+            self._write(tenant, name, row, wake_ms=now_ms + round(1000 * UNKNOWN_RETRY_S))
             return
-        task = self._new_task(home, name, now_ms)
+        task = self._new_task(tenant, name, now_ms)
         row.task_id = task.id
         row.is_restarting = False
-        self._write(home, name, row)
-        entry = LiveTask(task, home, self._table.source)
+        self._write(tenant, name, row)
+        entry = LiveTask(task, tenant, self._table.source)
         self.register(entry)
         self.queues.add(entry, TaskRow(task=task))
 
-    def _new_task(self, home: Home, name: str, now_ms: int) -> Task:
+    def _new_task(self, tenant: Tenant, name: str, now_ms: int) -> Task:
         definition = self._context.catalog.tasks[name]
-        submission = TaskSubmission(name=name, user=home.user, idempotency_key=f"wake/{self._sequences.next()}")
+        submission = TaskSubmission(name=name, user=tenant.user, idempotency_key=f"wake/{self._sequences.next()}")
         return Task(
             id=self._context.new_task_id(submission),
             sequence=self._sequences.next(now_ms),
             name=name,
-            user=home.user,
+            user=tenant.user,
             pool=definition.pool,
             priority=model.DEFAULT_PRIORITY,
             state=lifecycle.WAITING,
@@ -176,29 +176,29 @@ class Residents:
             resident_memory_mb=definition.resident_memory_mb,
         )
 
-    def restart(self, home: Home, name: str) -> None:
+    def restart(self, tenant: Tenant, name: str) -> None:
         """Put a running resident to sleep and wake it again. Start any other at once, even if it is backing off."""
-        resident = self.find(home, name)
+        resident = self.find(tenant, name)
         if resident is None:
-            self.wake(home, name)
+            self.wake(tenant, name)
         elif resident.entry.attempt:
-            row = _read(home, name)
+            row = _read(tenant, name)
             row.is_restarting = True
-            self._write(home, name, row)
+            self._write(tenant, name, row)
             resident.entry.attempt.notify(AttemptNotice(must_leave=True))
         elif resident.entry.phase is Phase.DELAYED:
             task_row = self._table.row_of(resident.entry)
             task_row.task.due_unix_ms = self._clock.wall_ms()
-            self.queues.place(home, task_row)
+            self.queues.place(tenant, task_row)
 
     def complete_assignment(self, entry: LiveTask, assignment: TaskAssignment) -> None:
         """Add what an instance needs to run a resident, or one of its turns."""
         if entry.is_resident:
-            row = _read(entry.home, entry.name)
+            row = _read(entry.tenant, entry.name)
             assignment.resident_memory_mb = entry.memory_mb
             assignment.is_released = row.is_released
             row.is_restarting = False  # This start is the restart.
-            self._write(entry.home, entry.name, row)
+            self._write(entry.tenant, entry.name, row)
         elif entry.instance_id:
             resident = self._resident_of(entry)
             if resident and resident.entry.attempt:
@@ -208,7 +208,7 @@ class Residents:
 
     def on_report(self, entry: LiveTask) -> None:
         """Route a resident's queued turns again if its program has become ready, or has stopped being ready."""
-        resident = self.by_home[entry.home][entry.name]
+        resident = self.by_tenant[entry.tenant][entry.name]
         turns = [each for each in resident.turns if each.phase in _QUEUED_PHASES]
         resident.turns = dict.fromkeys(turns)
         is_ready = entry.attempt is not None and entry.attempt.report.resident.state in READY_STATES
@@ -217,52 +217,52 @@ class Residents:
             for turn in turns:
                 self.queues.release(turn)
 
-    def accept_checkpoint(self, home: Home, lease: ResidentLease) -> bool:
+    def accept_checkpoint(self, tenant: Tenant, lease: ResidentLease) -> bool:
         """Return whether a checkpoint may be stored, which requires that `lease` names the resident's running attempt.
 
         If so, reset the resident's failure counts, because a checkpoint shows that its program works.
         """
         entry = self._table.entries.get(lease.task_id)
-        if entry is None or entry.home is not home or not entry.is_resident:
+        if entry is None or entry.tenant is not tenant or not entry.is_resident:
             return False
         if entry.attempt is None or entry.attempt.number != lease.attempt:
             return False
         lifecycle.note_progress(entry.attempt.task)
-        row = _read(home, entry.name)
+        row = _read(tenant, entry.name)
         if row.failures:
             row.failures = 0
             row.error = ""
-            self._write(home, entry.name, row)
+            self._write(tenant, entry.name, row)
         return True
 
     # Ending
 
     def on_attempt_end(self, entry: LiveTask, task: Task, result: AttemptResult) -> None:
         """Record the usage of a resident's ended attempt and whether it stopped cleanly. Reroute its queued turns."""
-        row = _read(entry.home, entry.name)
+        row = _read(entry.tenant, entry.name)
         row.is_released = result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
         row.tokens += task.attempts[-1].tokens
         row.cost_usd += task.attempts[-1].cost_usd
-        self._write(entry.home, entry.name, row)
+        self._write(entry.tenant, entry.name, row)
         self.on_report(entry)
 
     def restart_if_awaited(self, entry: LiveTask) -> None:
         """Start a resident that a quota has just stopped, if a turn waits for it. `route` does so for later turns."""
-        resident = self.find(entry.home, entry.name)
+        resident = self.find(entry.tenant, entry.name)
         if resident is None or not self._is_stopped_by_quota(resident):
             return
         if any(turn.phase is Phase.WAKING for turn in resident.turns):
-            self.restart(entry.home, entry.name)
+            self.restart(entry.tenant, entry.name)
 
-    def on_task_end(self, home: Home, task: Task) -> None:
+    def on_task_end(self, tenant: Tenant, task: Task) -> None:
         """Record the outcome of a resident's task, and set the timer for its next start.
 
         If the task has failed, so do the turns that wait for the resident. Otherwise those turns wake it again.
         """
-        resident = self.by_home[home].pop(task.name)
-        if not self.by_home[home]:
-            del self.by_home[home]
-        row = _read(home, task.name)
+        resident = self.by_tenant[tenant].pop(task.name)
+        if not self.by_tenant[tenant]:
+            del self.by_tenant[tenant]
+        row = _read(tenant, task.name)
         now_ms = self._clock.wall_ms()
         has_failed = task.state == lifecycle.FAILED
         if has_failed:
@@ -272,28 +272,28 @@ class Residents:
         else:
             row.failures = 0
             row.error = ""
-        self._write(home, task.name, row, wake_ms=_next_wake_ms(task, row, now_ms))
+        self._write(tenant, task.name, row, wake_ms=_next_wake_ms(task, row, now_ms))
 
         for turn in [each for each in resident.turns if each.phase is Phase.WAKING]:
             if has_failed:
                 turn_row = self._table.row_of(turn)
                 lifecycle.finish(turn_row, lifecycle.FAILED, now_ms, error=_describe_failure(task.name, row, now_ms))
-                self.queues.place(home, turn_row)
+                self.queues.place(tenant, turn_row)
             else:
                 self.queues.release(turn)
 
     # Turns
 
-    def check_wait(self, home: Home, result: AttemptResult, version: str) -> AttemptResult:
+    def check_wait(self, tenant: Tenant, result: AttemptResult, version: str) -> AttemptResult:
         """Return the result to record for an attempt that has ended in order to wait for a resident.
 
         This is normally `result`. It is a final failure if the resident is backing off after failing on app `version`,
         and a retry if this worker does not know the resident.
         """
         name = result.resident
-        if not self.declared_memory_mb(name) or not home.user:  # This worker's catalog is behind.
+        if not self.declared_memory_mb(name) or not tenant.user:  # This worker's catalog is behind.
             return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_RELEASED, error=result.error, retry_after_s=1)
-        row = _read(home, name)
+        row = _read(tenant, name)
         if row.failures and row.wake_unix_ms and row.failed_version == version:
             error = _describe_failure(name, row, self._clock.wall_ms())
             return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_REJECTED, error=error)
@@ -307,13 +307,13 @@ class Residents:
         self.queues.move(entry, Phase.WAKING)  # Its lane is about to change.
         entry.instance_id = ""
         if entry.resident and self.declared_memory_mb(entry.resident):
-            self.wake(entry.home, entry.resident)
+            self.wake(entry.tenant, entry.resident)
         resident = self._resident_of(entry)
         if resident:
             resident.turns[entry] = None
             resident.turn_names.add(entry.name)
             if self._is_stopped_by_quota(resident):
-                self.restart(entry.home, resident.entry.name)  # The budget may have been raised.
+                self.restart(entry.tenant, resident.entry.name)  # The budget may have been raised.
             lease = resident.entry.attempt
             if not (resident.is_ready and lease):
                 return  # `on_report` releases it again.
@@ -322,14 +322,14 @@ class Residents:
 
     def forget_turn(self, entry: LiveTask) -> None:
         """Stop routing a task that leaves memory."""
-        for resident in self.by_home[entry.home].values():
+        for resident in self.by_tenant[entry.tenant].values():
             resident.turns.pop(entry, None)
 
     def _resident_of(self, entry: LiveTask) -> LiveResident | None:
         """Return the resident that a task has asked for, or else a ready one that tasks of its name have needed."""
         if entry.resident:
-            return self.find(entry.home, entry.resident)
-        for resident in self.by_home.get(entry.home, {}).values():
+            return self.find(entry.tenant, entry.resident)
+        for resident in self.by_tenant.get(entry.tenant, {}).values():
             if resident.is_ready and entry.name in resident.turn_names:
                 return resident
         return None
@@ -350,9 +350,9 @@ def adjust_retry(row: TaskRow, last_state: str) -> None:
         task.due_unix_ms += round(1000 * QUOTA_RETRY_S)
 
 
-def _read(home: Home, name: str) -> ResidentRow:
+def _read(tenant: Tenant, name: str) -> ResidentRow:
     """Return a resident's row, which is empty if it has never run."""
-    return ResidentRow.FromString(home.get(RESIDENT + name) or b"")
+    return ResidentRow.FromString(tenant.get(RESIDENT + name) or b"")
 
 
 def _next_wake_ms(task: Task, row: ResidentRow, now_ms: int) -> int:

@@ -19,12 +19,12 @@ from coordinator.features.tasks.model import FINAL_STATES, REDRIVABLE_STATES
 from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.store import indexes, relatives, sequences
-from worker_agent.tasks.owner.store.home import Home
-from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.indexes import Index, IndexEntry, Indexes, Retained
 from worker_agent.tasks.owner.store.relatives import Relation, Relative
 from worker_agent.tasks.owner.store.rows import ARGUMENTS, LOG, PAGE_ROWS, STEPS, index_key, log_prefix
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
+from worker_agent.tasks.owner.store.tenants import Tenants
 from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
 
 SWEPT_INDEXES = (Index.DONE, Index.OVER_LIMIT, Index.FAILED)
@@ -43,7 +43,7 @@ SETTLED_STATES = {MISSING} | (FINAL_STATES - REDRIVABLE_STATES)
 
 @dataclass
 class ExpiredTasks:
-    """Tasks of one home that are due for deletion."""
+    """Tasks of one tenant that are due for deletion."""
 
     task_ids: list[str] = field(default_factory=list)
     relatives: set[str] = field(default_factory=set)
@@ -57,11 +57,11 @@ class Retention:
     """Deletes the finished tasks of one shard."""
 
     def __init__(
-        self, context: OwnerContext, *, homes: Homes, table: TaskTable, indexes: Indexes, timers: Timers
+        self, context: OwnerContext, *, tenants: Tenants, table: TaskTable, indexes: Indexes, timers: Timers
     ) -> None:
         self._clock = context.clock
         self._settings = context.settings
-        self._homes = homes
+        self._tenants = tenants
         self._table = table
         self._indexes = indexes
         self._timers = timers
@@ -71,13 +71,13 @@ class Retention:
     @property
     def is_over_budget(self) -> bool:
         """Whether the shard's tasks are estimated to exceed tasks.history_bytes_max."""
-        return self._homes.stored_bytes > self._settings.history_bytes_max
+        return self._tenants.stored_bytes > self._settings.history_bytes_max
 
     def excess_bytes(self, sizes: Mapping[str, int]) -> dict[str, int]:
-        """Return how many bytes each home must free to meet the shard's budget. The largest are cut to one size.
+        """Return how many bytes each tenant must free to meet the shard's budget. The largest are cut to one size.
 
         Args:
-            sizes: The stored size of each home's tasks, by name.
+            sizes: The stored size of each tenant's tasks, by name.
         """
         if sum(sizes.values()) <= self._settings.history_bytes_max:
             return {}
@@ -91,9 +91,9 @@ class Retention:
         return {}
 
     def old_entries(self, index: Index) -> Iterator[IndexedKey]:
-        """Yield the entries of all homes in an index whose tasks were submitted over a retention period ago."""
+        """Yield the entries of all tenants in an index whose tasks were submitted over a retention period ago."""
         until_ms = self._clock.wall_ms() - self._indexes.ttl_ms(index)
-        for entry in self._homes.walk(indexes.prefix_of(index)):
+        for entry in self._tenants.walk(indexes.prefix_of(index)):
             if indexes.sequence_of(entry.key) // sequences.PER_MS > until_ms:
                 return
             yield entry
@@ -103,21 +103,21 @@ class Retention:
 
         `old_entries` goes by submission time, but a task may have ended much later.
         """
-        home = self._homes.peek(entry.user)
-        value = home.get(entry.key) if home else None
+        tenant = self._tenants.peek(entry.user)
+        value = tenant.get(entry.key) if tenant else None
         if not value:
             return False
         return Retained.parse(value).since_ms + self._indexes.ttl_ms(index) <= self._clock.wall_ms()
 
-    def select(self, home: Home, index: Index, *, after: str, excess_bytes: int) -> ExpiredTasks:
+    def select(self, tenant: Tenant, index: Index, *, after: str, excess_bytes: int) -> ExpiredTasks:
         """Return the next tasks of an index that are too old, and further ones until they add up to `excess_bytes`."""
         now_ms = self._clock.wall_ms()
         ttl_ms = self._indexes.ttl_ms(index)
         young_ms = min(ttl_ms, round(1000 * YOUNG_LEASES * self._settings.lease_s))
         expired = ExpiredTasks()
-        page = home.scan(indexes.prefix_of(index), after)
+        page = tenant.scan(indexes.prefix_of(index), after)
         for stored in page:
-            entry = IndexEntry.parse(home, stored.key)
+            entry = IndexEntry.parse(tenant, stored.key)
             retained = Retained.parse(stored.value)
             # Dead letters are never deleted early: an operator has yet to see them.
             is_trimming = expired.size_bytes < excess_bytes and index is not Index.FAILED
@@ -127,39 +127,39 @@ class Retention:
                 return expired
             if retained.since_ms + keep_ms > now_ms:
                 continue
-            row = self._table.row(home, entry.task_id)
+            row = self._table.row(tenant, entry.task_id)
             if row:
                 expired.task_ids.append(entry.task_id)
-                expired.relatives.update(self._deciding_ids(home, row))
+                expired.relatives.update(self._deciding_ids(tenant, row))
                 expired.size_bytes += retained.size_bytes
         if len(page) == PAGE_ROWS:
             expired.after = page[-1].key
         return expired
 
-    def _deciding_ids(self, home: Home, row: TaskRow) -> list[str]:
+    def _deciding_ids(self, tenant: Tenant, row: TaskRow) -> list[str]:
         ids = [row.task.caller_id] if row.task.caller_id else []
-        for stage in self._table.stages_until(home, row):
-            ids += [each.id for each in relatives.read_page(home, stage)]
+        for stage in self._table.stages_until(tenant, row):
+            ids += [each.id for each in relatives.read_page(tenant, stage)]
         return ids
 
     # Deleting
 
-    def delete_unneeded(self, home: Home, task_ids: Iterable[str], statuses: Mapping[str, TaskStatus]) -> None:
+    def delete_unneeded(self, tenant: Tenant, task_ids: Iterable[str], statuses: Mapping[str, TaskStatus]) -> None:
         """Delete the tasks in `task_ids` that no caller, child or taken message still needs.
 
         `statuses` has those related tasks by id. One that is missing from it is assumed to need the task.
         """
         for task_id in task_ids:
-            row = self._table.row(home, task_id)
+            row = self._table.row(tenant, task_id)
             if row and row.task.state in FINAL_STATES:  # It may have been dropped or redriven since `select`.
-                self._delete_if_unneeded(home, row, statuses)
-                home.cut()
+                self._delete_if_unneeded(tenant, row, statuses)
+                tenant.cut()
 
-    def _delete_if_unneeded(self, home: Home, row: TaskRow, statuses: Mapping[str, TaskStatus]) -> None:
+    def _delete_if_unneeded(self, tenant: Tenant, row: TaskRow, statuses: Mapping[str, TaskStatus]) -> None:
         is_needed = _may_run_again(row.task.caller_id, statuses)
         has_more_relatives = False
-        for stage in self._table.stages_until(home, row):
-            page = relatives.read_page(home, stage)
+        for stage in self._table.stages_until(tenant, row):
+            page = relatives.read_page(tenant, stage)
             has_more_relatives |= len(page) == PAGE_ROWS
             is_needed |= stage.HasField("told_until")  # Its end has not reached all its relatives yet.
             if is_needed:
@@ -168,14 +168,14 @@ class Retention:
                 if _needs_task(relative, statuses.get(relative.id)):
                     is_needed = True
                 else:  # Forget it, so that the next sweep gets to the following page.
-                    relatives.remove(home, stage, relative.id)
+                    relatives.remove(tenant, stage, relative.id)
 
         if is_needed and row.index != Index.FAILED:  # A dead letter's time to live is final.
-            self._postpone(home, row)
+            self._postpone(tenant, row)
         elif is_needed or not has_more_relatives:
-            self.delete(home, row)
+            self.delete(tenant, row)
 
-    def _postpone(self, home: Home, row: TaskRow) -> None:
+    def _postpone(self, tenant: Tenant, row: TaskRow) -> None:
         """Check a task again when it has been overdue for twice as long, and at least once per retention period."""
         now_ms = self._clock.wall_ms()
         ttl_ms = self._indexes.ttl_ms(row.index)
@@ -183,36 +183,36 @@ class Retention:
         overdue_ms = now_ms - first_due_ms
         due_ms = max(first_due_ms, now_ms + min(ttl_ms, overdue_ms))
         retained = Retained(since_ms=due_ms - ttl_ms, size_bytes=row.ByteSize() + row.log_bytes - row.log_bytes_saved)
-        home.put(index_key(row), retained.encode())
+        tenant.put(index_key(row), retained.encode())
 
-    def delete(self, home: Home, row: TaskRow) -> None:
+    def delete(self, tenant: Tenant, row: TaskRow) -> None:
         """Delete a finished task, and the earlier stages of a pipeline item."""
-        for stage in self._table.stages_until(home, row):
-            self._timers.set_for_task(home, stage, math.inf)
-            self._table.delete(home, stage)
+        for stage in self._table.stages_until(tenant, row):
+            self._timers.set_for_task(tenant, stage, math.inf)
+            self._table.delete(tenant, stage)
             if stage.log_bytes or stage.has_relatives:
-                self.delete_log_page(home, log_prefix(stage).removeprefix(LOG))
+                self.delete_log_page(tenant, log_prefix(stage).removeprefix(LOG))
 
-    def forget_content(self, home: Home, row: TaskRow) -> None:
+    def forget_content(self, tenant: Tenant, row: TaskRow) -> None:
         """Delete the arguments and steps of a task that will not run again. The caller must store `row`."""
         prefix = log_prefix(row)
         if not row.task.arguments:
-            home.put(prefix + ARGUMENTS, None)
+            tenant.put(prefix + ARGUMENTS, None)
         row.task.arguments = "{}"
         if row.steps:
             row.steps = 0
-            self.delete_log_page(home, prefix.removeprefix(LOG) + STEPS)
+            self.delete_log_page(tenant, prefix.removeprefix(LOG) + STEPS)
 
-    def delete_log_page(self, home: Home, name: str) -> int:
+    def delete_log_page(self, tenant: Tenant, name: str) -> int:
         """Delete a page of the rows under `log/NAME`, and leave a timer for the rest. Return how many."""
-        keys = home.keys(LOG + name)
+        keys = tenant.keys(LOG + name)
         for key in keys:
-            home.put(key, None)
+            tenant.put(key, None)
         timer = TimerKey(0, TimerKind.LOG_DELETION, name)
         if len(keys) == PAGE_ROWS:
-            self._timers.put(home, timer)
-        elif home.get(timer.encode()) is not None:
-            self._timers.delete(home, timer)
+            self._timers.put(tenant, timer)
+        elif tenant.get(timer.encode()) is not None:
+            self._timers.delete(tenant, timer)
         return len(keys)
 
 

@@ -39,7 +39,7 @@ from worker_agent.tasks.owner.loops import find_loop
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.pacing import Pacer
 from worker_agent.tasks.owner.schedules import STATUS_ROWS_MAX
-from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.tenant import Tenant
 
 T = TypeVar("T")
 VISITS_MAX = 128
@@ -94,65 +94,65 @@ class Scheduler:
         self._evaluate = evaluate
         self._visits = asyncio.Semaphore(VISITS_MAX)
 
-    async def visit(self, owner: Owner, home: Home, name: str) -> None:
+    async def visit(self, owner: Owner, tenant: Tenant, name: str) -> None:
         """Evaluate a schedule: apply edits, record a finished run, start a run that is due, and set the next timer."""
         async with self._visits:
-            rows = self._driver.apply(owner.schedules.read_rows, home, name)
+            rows = self._driver.apply(owner.schedules.read_rows, tenant, name)
             if self._pacer is None or not decide.is_recurrence_due(rows, owner.context.clock.wall_ms()):
-                await self._take_steps(owner, home, rows)
+                await self._take_steps(owner, tenant, rows)
                 return
         # This wait is outside the limit of visits, so that one-time schedules and edits pass it.
         # With a lane for each task and class, a heartbeat does not wait for everybody's greeting either.
         assert rows.definition is not None
         await self._pacer.wait(lane=(rows.definition.task, rows.definition.priority))
         async with self._visits:
-            rows = self._driver.apply(owner.schedules.read_rows, home, name)  # It may have been paused or deleted.
-            await self._take_steps(owner, home, rows)
+            rows = self._driver.apply(owner.schedules.read_rows, tenant, name)  # It may have been paused or deleted.
+            await self._take_steps(owner, tenant, rows)
 
     async def visit_all(self, owner: Owner) -> None:
         """Set an immediate timer for every schedule in an owner's shard, so that each is evaluated again."""
         throttle = WalkThrottle()
-        definitions = owner.homes.walk(SCHEDULE_PREFIX)
+        definitions = owner.tenants.walk(SCHEDULE_PREFIX)
         while self._driver.apply(_touch_next, owner, definitions):
             await throttle.step()
 
-    async def _take_steps(self, owner: Owner, home: Home, rows: Rows) -> None:
+    async def _take_steps(self, owner: Owner, tenant: Tenant, rows: Rows) -> None:
         """Bring a schedule's status up to date, and store it together with any run that is due."""
-        rows, run = await self._advance(owner, home, rows)
+        rows, run = await self._advance(owner, tenant, rows)
         if run is None:
-            self._driver.apply(owner.schedules.end_visit, home, rows)
+            self._driver.apply(owner.schedules.end_visit, tenant, rows)
             return
         try:
             await self._checks.check_arguments(run)
             await self._checks.charge(run)
             start_run = partial(_start_run, owner, rows, run)
-            self._driver.apply(partial(owner.schedules.end_visit, home, rows, start_run=start_run))
+            self._driver.apply(partial(owner.schedules.end_visit, tenant, rows, start_run=start_run))
         except CoordinatorError as refusal:
-            await self._end_refused(owner, home, run, refusal)
+            await self._end_refused(owner, tenant, run, refusal)
 
-    async def _advance(self, owner: Owner, home: Home, rows: Rows) -> Advanced:
+    async def _advance(self, owner: Owner, tenant: Tenant, rows: Rows) -> Advanced:
         """Update a copy of a schedule's rows until nothing more is due or a run must start. Store nothing."""
         status = rows.status  # The steps change it in place.
         while True:
             now_ms = owner.context.clock.wall_ms()
             if not decide.is_adopted(rows):
-                rows = await self._adopt(home.user, rows)
+                rows = await self._adopt(tenant.user, rows)
                 continue
             if now_ms < owner.context.time_reached_ms:
-                await self._evaluate(status.timing, decide.rewind, home.user, rows, now_ms)
+                await self._evaluate(status.timing, decide.rewind, tenant.user, rows, now_ms)
             definition = rows.definition
             has_open_run = decide.has_open_run(status)
-            ended_run = self._driver.apply(owner.schedules.final_record, home, status) if has_open_run else None
+            ended_run = self._driver.apply(owner.schedules.final_record, tenant, status) if has_open_run else None
             if ended_run:
-                await self._evaluate(status.timing, decide.finish, home.user, rows, ended_run)
+                await self._evaluate(status.timing, decide.finish, tenant.user, rows, ended_run)
             elif definition is None or decide.idle_until_ms(rows) > now_ms:
                 return Advanced(rows, None)
             elif decide.is_spent(rows):
-                rows = self._retire(home, rows)
+                rows = self._retire(tenant, rows)
             else:
-                run = _next_run(home.user, rows, definition, owner.context.catalog)
+                run = _next_run(tenant.user, rows, definition, owner.context.catalog)
                 run.id = owner.context.new_task_id(run)
-                await self._evaluate(status.timing, decide.claim, home.user, rows, run.id, now_ms)
+                await self._evaluate(status.timing, decide.claim, tenant.user, rows, run.id, now_ms)
                 return Advanced(rows, run)
 
     async def _adopt(self, user: str, rows: Rows) -> Rows:
@@ -167,66 +167,74 @@ class Scheduler:
             return rows._replace(definition=None)
         return rows
 
-    def _retire(self, home: Home, rows: Rows) -> Rows:
+    def _retire(self, tenant: Tenant, rows: Rows) -> Rows:
         """Delete a schedule that has no further time. Its status stays for a while, unless the user has too many."""
         decide.retire(rows)
-        status_keys = self._driver.apply(home.keys, SCHEDULE_STATUS_PREFIX, STATUS_ROWS_MAX + 1)
+        status_keys = self._driver.apply(tenant.keys, SCHEDULE_STATUS_PREFIX, STATUS_ROWS_MAX + 1)
         if len(status_keys) > STATUS_ROWS_MAX:
             rows.status.Clear()
         return rows._replace(definition=None)
 
-    async def _end_refused(self, owner: Owner, home: Home, refused: TaskSubmission, refusal: CoordinatorError) -> None:
+    async def _end_refused(
+        self, owner: Owner, tenant: Tenant, refused: TaskSubmission, refusal: CoordinatorError
+    ) -> None:
         """Store a schedule whose run was refused. An invalid or forbidden run is a dead letter; retry any other."""
         now_ms = owner.context.clock.wall_ms()
-        rows = self._driver.apply(owner.schedules.read_rows, home, refused.schedule)  # They may have changed.
+        rows = self._driver.apply(owner.schedules.read_rows, tenant, refused.schedule)  # They may have changed.
         previous_run = copy(rows.status.last_run)
-        rows, run = await self._advance(owner, home, rows)
+        rows, run = await self._advance(owner, tenant, rows)
         if run is None:
-            self._driver.apply(owner.schedules.end_visit, home, rows)
+            self._driver.apply(owner.schedules.end_visit, tenant, rows)
             return
 
         reason = admission.describe_refusal(refusal)
         is_final = isinstance(refusal, InvalidRequest | Forbidden) and not isinstance(refusal, UserSuspended)
         is_replaced = run.id != refused.id  # The new definition has not been checked.
-        if not is_final or is_replaced or not self._driver.apply(_has_room, owner, home):
+        if not is_final or is_replaced or not self._driver.apply(_has_room, owner, tenant):
             retry_ms = now_ms + _retry_delay_ms(refusal, late_ms=now_ms - rows.status.last_run.due_unix_ms)
             decide.note_error(rows.status, reason, now_ms)
             decide.make_due_again(rows)
             rows.status.ClearField("last_run")
             rows.status.runs -= 1
-            self._driver.apply(partial(owner.schedules.end_visit, home, rows, retry_ms=retry_ms))
+            self._driver.apply(partial(owner.schedules.end_visit, tenant, rows, retry_ms=retry_ms))
             return
 
         failed = Task(state=task_pb2.TASK_STATE_FAILED, error=reason, finished_unix_ms=now_ms)
-        await self._evaluate(rows.status.timing, decide.finish, home.user, rows, failed)
+        await self._evaluate(rows.status.timing, decide.finish, tenant.user, rows, failed)
         self._driver.apply(
-            partial(_end_as_dead_letter, owner, home, rows, run=run, refusal=refusal, previous_run=previous_run)
+            partial(_end_as_dead_letter, owner, tenant, rows, run=run, refusal=refusal, previous_run=previous_run)
         )
 
 
-def _has_room(owner: Owner, home: Home) -> bool:
+def _has_room(owner: Owner, tenant: Tenant) -> bool:
     """Return whether a user has space for another dead letter."""
     try:
-        owner.homes.check_bytes(home, admission.AWAITED_SIGNAL_SHARES)
+        owner.tenants.check_bytes(tenant, admission.AWAITED_SIGNAL_SHARES)
     except QueueFull:
         return False
     return True
 
 
 def _end_as_dead_letter(
-    owner: Owner, home: Home, rows: Rows, *, run: TaskSubmission, refusal: CoordinatorError, previous_run: ScheduleRun
+    owner: Owner,
+    tenant: Tenant,
+    rows: Rows,
+    *,
+    run: TaskSubmission,
+    refusal: CoordinatorError,
+    previous_run: ScheduleRun,
 ) -> None:
     """End a visit whose run cannot start. One dead letter stands for all such times in a row, as after an outage."""
     assert rows.definition is not None
     last_run = rows.status.last_run
     is_same_definition = previous_run.definition_digest == last_run.definition_digest
-    previous = owner.table.row(home, previous_run.task_id) if is_same_definition else None
+    previous = owner.table.row(tenant, previous_run.task_id) if is_same_definition else None
     if previous and previous.HasField("unadmitted"):
         last_run.task_id = previous_run.task_id
-        owner.schedules.end_visit(home, rows)
+        owner.schedules.end_visit(tenant, rows)
         return
     store = partial(owner.acceptance.accept_as_dead_letter, run, refusal, instance_pool=rows.definition.instance_pool)
-    owner.schedules.end_visit(home, rows, start_run=store)
+    owner.schedules.end_visit(tenant, rows, start_run=store)
 
 
 def _touch_next(owner: Owner, definitions: Iterator[IndexedKey]) -> bool:
@@ -234,9 +242,9 @@ def _touch_next(owner: Owner, definitions: Iterator[IndexedKey]) -> bool:
     entry = next(definitions, None)
     if entry is None:
         return False
-    home = owner.homes.find(entry.user)
-    if home:
-        owner.schedules.touch(home, entry.key.removeprefix(SCHEDULE_PREFIX))
+    tenant = owner.tenants.find(entry.user)
+    if tenant:
+        owner.schedules.touch(tenant, entry.key.removeprefix(SCHEDULE_PREFIX))
     return True
 
 

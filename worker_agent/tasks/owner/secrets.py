@@ -23,7 +23,7 @@ from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refus
 from coordinator.common.model.keys import SECRET_PREFIX, check_user_id
 from worker_agent.cluster.state.generation import being_erased
 from worker_agent.tasks.owner.context import OwnerContext
-from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.tenant import Tenant
 
 RESERVED = "~"
 """The name prefix of the secrets that the cluster itself keeps for a user. It sorts after all user-chosen names."""
@@ -71,99 +71,99 @@ class Secrets:
     def __init__(self, context: OwnerContext) -> None:
         self._context = context
 
-    def put(self, home: Home, name: str, value: bytes) -> None:
+    def put(self, tenant: Tenant, name: str, value: bytes) -> None:
         """Create or replace a secret."""
-        check_user_id(home.user)
-        is_new = home.get(_row_key(home, check_name(name))) is None
-        if is_new and len(self.list_secrets(home)) == SECRETS_MAX:
-            raise InvalidRequest(f"user {home.user[:100]!r} already has {SECRETS_MAX} secrets; delete one first")
-        self.store(home, name, check_value(value))
+        check_user_id(tenant.user)
+        is_new = tenant.get(_row_key(tenant, check_name(name))) is None
+        if is_new and len(self.list_secrets(tenant)) == SECRETS_MAX:
+            raise InvalidRequest(f"user {tenant.user[:100]!r} already has {SECRETS_MAX} secrets; delete one first")
+        self.store(tenant, name, check_value(value))
 
-    def read(self, home: Home, name: str) -> str:
+    def read(self, tenant: Tenant, name: str) -> str:
         """Return a secret's value, or "" if there is none.
 
         Raises:
             Refused: Its row is not authentic.
             Unreachable: This worker lacks its key, as it may for a moment after a rotation.
         """
-        return self.load(home, check_name(name)).decode()
+        return self.load(tenant, check_name(name)).decode()
 
-    def store(self, home: Home, name: str, value: bytes | None) -> None:
+    def store(self, tenant: Tenant, name: str, value: bytes | None) -> None:
         """Encrypt and write a value under any name, also a reserved one. None deletes it."""
         now_ms = self._context.clock.wall_ms()
-        row = None if value is None else self._encrypt(home, name, value, updated_ms=now_ms)
-        home.put(_row_key(home, name), row)
+        row = None if value is None else self._encrypt(tenant, name, value, updated_ms=now_ms)
+        tenant.put(_row_key(tenant, name), row)
 
-    def load(self, home: Home, name: str) -> bytes:
+    def load(self, tenant: Tenant, name: str) -> bytes:
         """Return the decrypted value under any name, also a reserved one, or empty bytes. Raises like `read`."""
-        value = home.get(_row_key(home, name))
+        value = tenant.get(_row_key(tenant, name))
         if value is None:
             return b""
-        return self._decrypt(home, name, _SecretRow.parse(value))
+        return self._decrypt(tenant, name, _SecretRow.parse(value))
 
-    def names(self, home: Home, prefix: str, limit: int) -> list[str]:
+    def names(self, tenant: Tenant, prefix: str, limit: int) -> list[str]:
         """Return up to `limit` names of a user's secrets that start with `prefix`, with the prefix removed."""
-        return [key.removeprefix(SECRET_PREFIX + prefix) for key in home.keys(SECRET_PREFIX + prefix, limit)]
+        return [key.removeprefix(SECRET_PREFIX + prefix) for key in tenant.keys(SECRET_PREFIX + prefix, limit)]
 
-    def reencrypt(self, home: Home, counts: Reencryption) -> None:
+    def reencrypt(self, tenant: Tenant, counts: Reencryption) -> None:
         """Encrypt a user's secrets with the newest key, and add them to `counts`."""
-        if home.generation.is_erasing:
+        if tenant.generation.is_erasing:
             return
-        for key in home.keys(SECRET_PREFIX, _ROWS_MAX):
+        for key in tenant.keys(SECRET_PREFIX, _ROWS_MAX):
             name = key.removeprefix(SECRET_PREFIX)
-            row = _SecretRow.parse(home.get(key) or b"")
+            row = _SecretRow.parse(tenant.get(key) or b"")
             if row.key_number == self.newest_key_number():
                 continue
             try:
-                value = self._decrypt(home, name, row)
+                value = self._decrypt(tenant, name, row)
             except (Refused, Unreachable) as error:
                 _log.warning("%s", error)
                 counts.unreadable += 1
                 continue
-            home.put(key, self._encrypt(home, name, value, updated_ms=row.updated_unix_ms))
-            home.cut()
+            tenant.put(key, self._encrypt(tenant, name, value, updated_ms=row.updated_unix_ms))
+            tenant.cut()
             counts.reencrypted += 1
 
     def newest_key_number(self) -> int:
         """Return the number of the newest cluster key, with which all new values are encrypted."""
         return len(self._context.grants.keys().secrets_keys)
 
-    def delete(self, home: Home, name: str) -> None:
+    def delete(self, tenant: Tenant, name: str) -> None:
         """Delete a secret, if it exists."""
-        self.store(home, check_name(name), None)
+        self.store(tenant, check_name(name), None)
 
-    def list_secrets(self, home: Home) -> list[Secret]:
+    def list_secrets(self, tenant: Tenant) -> list[Secret]:
         """Return the names and times of all secrets."""
         return [
             Secret(name=key.removeprefix(SECRET_PREFIX), updated_unix_ms=_SecretRow.parse(value).updated_unix_ms)
-            for key, value in home.scan(SECRET_PREFIX, limit=SECRETS_MAX)
+            for key, value in tenant.scan(SECRET_PREFIX, limit=SECRETS_MAX)
             if not key.startswith(SECRET_PREFIX + RESERVED)
         ]
 
-    def _encrypt(self, home: Home, name: str, value: bytes, *, updated_ms: int) -> bytes:
+    def _encrypt(self, tenant: Tenant, name: str, value: bytes, *, updated_ms: int) -> bytes:
         key_number = self.newest_key_number()
         nonce = os.urandom(_NONCE_BYTES)
-        encrypted = self._cipher(home, key_number).encrypt(nonce, value, name.encode())
+        encrypted = self._cipher(tenant, key_number).encrypt(nonce, value, name.encode())
         return _SecretRow(key_number=key_number, updated_unix_ms=updated_ms, nonce=nonce, encrypted=encrypted).encode()
 
-    def _decrypt(self, home: Home, name: str, row: _SecretRow) -> bytes:
-        problem = f"cannot decrypt secret {name!r} of user {home.user[:100]!r}"
+    def _decrypt(self, tenant: Tenant, name: str, row: _SecretRow) -> bytes:
+        problem = f"cannot decrypt secret {name!r} of user {tenant.user[:100]!r}"
         advice = "set it again with `clusterctl secrets set`"
         if row.key_number > self.newest_key_number():
             raise Unreachable(f"{problem}: this worker has not received key {row.key_number}; if that lasts, {advice}")
         try:
-            return self._cipher(home, row.key_number).decrypt(row.nonce, row.encrypted, name.encode())
+            return self._cipher(tenant, row.key_number).decrypt(row.nonce, row.encrypted, name.encode())
         except (InvalidTag, ValueError):
             reason = "it was altered, or comes from another cluster"
             raise Refused(RefusalReason.PRECONDITION, f"{problem}: {reason}; {advice}") from None
 
-    def _cipher(self, home: Home, key_number: int) -> AESGCM:
+    def _cipher(self, tenant: Tenant, key_number: int) -> AESGCM:
         cluster_key = secrets_key(self._context.grants.keys(), key_number)
-        derivation = HKDF(SHA256(), length=32, salt=None, info=f"secrets/{home.name}".encode())
+        derivation = HKDF(SHA256(), length=32, salt=None, info=f"secrets/{tenant.name}".encode())
         return AESGCM(derivation.derive(cluster_key))
 
 
-def _row_key(home: Home, name: str) -> str:
-    if home.generation.is_erasing:
-        raise being_erased(home.user)
+def _row_key(tenant: Tenant, name: str) -> str:
+    if tenant.generation.is_erasing:
+        raise being_erased(tenant.user)
     return SECRET_PREFIX + name

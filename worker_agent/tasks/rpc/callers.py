@@ -40,7 +40,7 @@ from worker_agent.tasks.owner import views
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.reading import queries
-from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.tenant import Tenant
 
 VERIFIED_TOGETHER = 50
 """How many credentials are verified per event loop iteration. Fifty new user tokens take about 10 ms."""
@@ -66,14 +66,14 @@ class Caller(NamedTuple):
     is_webhook: bool = False
     """Whether it is a gateway that vouches for a webhook or a phone call."""
 
-    def check_access(self, home: Home) -> None:
+    def check_access(self, tenant: Tenant) -> None:
         """Raise Unauthenticated for a token from before its user's erasure, or UserSuspended."""
         if self.issued_ms is None:
             return
-        if self.issued_ms < home.generation.number:
+        if self.issued_ms < tenant.generation.number:
             raise Unauthenticated("the token was issued before its user was erased or restored; get a new one")
-        if home.is_suspended:
-            raise UserSuspended(f"user {home.user[:100]!r} is suspended; an operator can resume them")
+        if tenant.is_suspended:
+            raise UserSuspended(f"user {tenant.user[:100]!r} is suspended; an operator can resume them")
 
     def check_thread(self, thread: str) -> None:
         """Raise Forbidden unless the caller may follow a thread, or stop and answer its turns.
@@ -143,22 +143,22 @@ class Caller(NamedTuple):
             if value > limit:
                 raise Forbidden(f"{option} is {value:g}; a user's token may use at most {limit:g}")
 
-    def find(self, owner: Owner, task_id: str) -> tuple[Home, TaskRow]:
-        """Return a task's `Home` (its user's stored rows) and its own row.
+    def find(self, owner: Owner, task_id: str) -> tuple[Tenant, TaskRow]:
+        """Return a task's `Tenant` (its user's stored rows) and its own row.
 
         Raises TaskNotFound, also for a task outside the caller's scope, and the errors of `check_access`.
         """
         if self.scope.user and key_hash(self.scope.user) == model.task_hash(task_id):
-            self.check_access(owner.home(self.scope.user))  # An erased user has no task to find.
-        home, row = owner.find(task_id)
+            self.check_access(owner.tenant(self.scope.user))  # An erased user has no task to find.
+        tenant, row = owner.find(task_id)
         if not queries.covers(self.scope, row.task):
             # Users are unlimited in number, so they share one caller's budget of records.
             audit.refused(
                 "scoped caller", "TaskService", f"task {task_id} is outside the scope of user {self.scope.user!r}"
             )
             raise owner.table.not_found(task_id)
-        self.check_access(home)
-        return home, row
+        self.check_access(tenant)
+        return tenant, row
 
     def redact(self, task: TaskInfo) -> TaskInfo:
         """Return a task's description, without the details that users may not see if the caller is scoped to a user."""
@@ -296,7 +296,7 @@ async def check_user_access(owners: Owners, caller: Caller, user: str) -> None:
     """Apply `Caller.check_access` to a user. For a token, raise NotPrimary if this worker does not own the user."""
     if user and caller.issued_ms is not None:
         owner = await owners.at(key_hash(user))
-        caller.check_access(owners.driver.apply(owner.home, user))
+        caller.check_access(owners.driver.apply(owner.tenant, user))
 
 
 def audit_refusal(caller_name: str, method: str, error: CoordinatorError) -> None:

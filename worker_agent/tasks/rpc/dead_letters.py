@@ -15,11 +15,11 @@ from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.owner import lifecycle, listing
 from worker_agent.tasks.owner.host import Owners, ranges_of
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.indexes import Index, prefix_of
 from worker_agent.tasks.owner.store.live import LiveTask
+from worker_agent.tasks.owner.store.tenant import Tenant
 
-CONCURRENT_HOMES = 50
+CONCURRENT_TENANTS = 50
 
 
 def _index_of(request: ResolveDeadLettersRequest) -> Index:
@@ -40,26 +40,26 @@ class Resolution:
         self._response = ResolveDeadLettersResponse()
         self._refusals: list[Refused] = []
 
-    def resolve(self, owner: Owner, home: Home, row: TaskRow) -> None:
+    def resolve(self, owner: Owner, tenant: Tenant, row: TaskRow) -> None:
         """Redrive, drop or resume one task, or apply `keep_replies` to it, as the request asks.
 
         Without `keep_replies`, skip a task that is neither a dead letter, expired nor paused. Call this method through
         the `Driver`.
         """
-        row = owner.table.current(home, row)
+        row = owner.table.current(tenant, row)
         if self._request.keep_replies:
-            self._keep_replies(owner, home, row)
-            home.cut()
+            self._keep_replies(owner, tenant, row)
+            tenant.cut()
         elif row.task.state in model.REDRIVABLE_STATES:
             try:
                 if self._request.drop:
-                    owner.retention.delete(home, row)
+                    owner.retention.delete(tenant, row)
                 else:
-                    owner.redrive(home, row)
+                    owner.redrive(tenant, row)
                 self._response.count += 1
             except Refused as error:
                 self._refusals.append(error)
-            home.cut()
+            tenant.cut()
         elif row.task.pauses and not self._request.drop:
             entry = owner.table.entries.get(row.task.id)
             if entry:
@@ -78,8 +78,8 @@ class Resolution:
                     self._resume(entry)
             return
         for owner in owners:
-            for group in self._driver.in_groups(owner.homes.having(prefix_of(self._index)), CONCURRENT_HOMES):
-                await asyncio.gather(*(self._resolve_home(owner, home) for home in group))
+            for group in self._driver.in_groups(owner.tenants.having(prefix_of(self._index)), CONCURRENT_TENANTS):
+                await asyncio.gather(*(self._resolve_tenant(owner, tenant) for tenant in group))
 
     def finish(self) -> ResolveDeadLettersResponse:
         """Return the response, or raise the first task's refusal. The other tasks have been resolved either way."""
@@ -87,21 +87,21 @@ class Resolution:
             raise self._refusals[0]
         return self._response
 
-    async def _resolve_home(self, owner: Owner, home: Home) -> None:
+    async def _resolve_tenant(self, owner: Owner, tenant: Tenant) -> None:
         after = ""
         while True:  # Each page is durable before the next one is read.
-            after = await self._driver.ask(home, partial(self._resolve_page, owner, home, after), is_change=True)
+            after = await self._driver.ask(tenant, partial(self._resolve_page, owner, tenant, after), is_change=True)
             if not after:
                 return
 
-    def _resolve_page(self, owner: Owner, home: Home, after: str) -> str:
+    def _resolve_page(self, owner: Owner, tenant: Tenant, after: str) -> str:
         """Resolve a page of the index, and return where the next one starts, or ""."""
-        rows, next_after = owner.queries.index_page(home, self._index, after)
+        rows, next_after = owner.queries.index_page(tenant, self._index, after)
         for row in rows:
             if self._index is Index.OVER_LIMIT and row.task.state != lifecycle.EXPIRED:
                 continue  # It was over budget, and its user may have written again since.
             if self._matches(row.task.pool, model.CLASSES[row.task.priority].queue):
-                self.resolve(owner, home, row)
+                self.resolve(owner, tenant, row)
         return next_after
 
     async def _keep_replies_in_memory(self, owners: Sequence[Owner]) -> None:
@@ -112,26 +112,26 @@ class Resolution:
             for entry in owner.table.entries.values()
             if differences.may_concern(self._request.difference_id, entry.name)
         ]
-        for start in range(0, len(tasks), CONCURRENT_HOMES):
-            await asyncio.gather(*starmap(self._resolve_entry, tasks[start : start + CONCURRENT_HOMES]))
+        for start in range(0, len(tasks), CONCURRENT_TENANTS):
+            await asyncio.gather(*starmap(self._resolve_entry, tasks[start : start + CONCURRENT_TENANTS]))
 
     async def _resolve_entry(self, owner: Owner, entry: LiveTask) -> None:
         def change() -> None:
-            row = owner.table.row(entry.home, entry.id)
+            row = owner.table.row(entry.tenant, entry.id)
             if row and row.task.state not in model.FINAL_STATES:  # It may have ended since it was listed.
-                self.resolve(owner, entry.home, row)
+                self.resolve(owner, entry.tenant, row)
 
-        await self._driver.ask(entry.home, change, is_change=True)
+        await self._driver.ask(entry.tenant, change, is_change=True)
 
-    def _keep_replies(self, owner: Owner, home: Home, row: TaskRow) -> None:
+    def _keep_replies(self, owner: Owner, tenant: Tenant, row: TaskRow) -> None:
         difference_id = self._request.difference_id
         is_paused_by_it = row.task.pauses and row.task.difference.id == difference_id
         is_named_by_id = not self._request.all
         try:
             if is_named_by_id or is_paused_by_it:
-                owner.keep_replies(home, row)
+                owner.keep_replies(tenant, row)
                 self._response.count += 1
-            elif owner.keep_replies_ahead(home, row, difference_id):
+            elif owner.keep_replies_ahead(tenant, row, difference_id):
                 self._response.count += 1
         except Refused as error:
             self._refusals.append(error)

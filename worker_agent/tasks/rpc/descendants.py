@@ -40,8 +40,8 @@ async def total_tokens(owners: Owners, router: TaskRouter, task_id: str) -> Toke
         with suppress(TaskNotFound):  # It was refused, or has been deleted.
             if model.task_hash(visit.task_id) != place:  # It is another user's, whose owner adds up the rest.
                 return Tokens(*await router.total_tokens(visit.task_id))
-            home, row = owners.driver.apply(owner.find, visit.task_id)
-            page = owners.driver.apply(relatives.read_page, home, row, visit.after_child)
+            tenant, row = owners.driver.apply(owner.find, visit.task_id)
+            page = owners.driver.apply(relatives.read_page, tenant, row, visit.after_child)
             pending.extend(_Visit(each.id) for each in page if each.relation is relatives.Relation.CHILD)
             if len(page) == PAGE_ROWS:
                 pending.append(_Visit(visit.task_id, after_child=page[-1].id))

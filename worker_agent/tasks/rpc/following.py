@@ -20,9 +20,9 @@ from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.tasks import model
 from worker_agent.cluster.state.writes import check_user
 from worker_agent.tasks.owner import views
-from worker_agent.tasks.owner.followers import Subscriber
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
+from worker_agent.tasks.owner.subscribers import Subscriber
 from worker_agent.tasks.rpc.callers import Caller
 
 SUBSCRIPTIONS_MAX = 1_000_000
@@ -53,7 +53,7 @@ class FollowStream:
         self._identify = identify
         self._loop = asyncio.get_running_loop()
         self._subscriptions: dict[Subscriber, _Subscription] = {}
-        self._followers: dict[int, Subscriber] = {}
+        self._subscribers: dict[int, Subscriber] = {}
         self._due: dict[Subscriber, None] = {}
         self._refusals = FollowTasksResponse()
         self._has_news = asyncio.Event()
@@ -81,16 +81,16 @@ class FollowStream:
         finally:
             reading.cancel()
             stopping.cancel()
-            for follower in self._subscriptions:
-                follower.close()
+            for subscriber in self._subscriptions:
+                subscriber.close()
 
-    def _wake(self, follower: Subscriber) -> None:
-        self._due[follower] = None
+    def _wake(self, subscriber: Subscriber) -> None:
+        self._due[subscriber] = None
         self._has_news.set()
 
     async def _read(self, requests: AsyncIterator[FollowTasksRequest]) -> None:
         async for request in requests:
-            if len(request.subscriptions) > model.BATCH_TASKS_MAX or len(self._followers) > SUBSCRIPTIONS_MAX:
+            if len(request.subscriptions) > model.BATCH_TASKS_MAX or len(self._subscribers) > SUBSCRIPTIONS_MAX:
                 raise InvalidRequest(f"too many subscriptions; send at most {model.BATCH_TASKS_MAX} in one request")
             by_method: dict[str, list[TaskSubscription]] = {}
             for each in request.subscriptions:
@@ -139,28 +139,28 @@ class FollowStream:
 
         driver = self._owners.driver
         try:
-            home = driver.apply(owner.table.gate_of, sent.id)
+            tenant = driver.apply(owner.table.gate_of, sent.id)
         except CoordinatorError as failure:
             self._refuse(sent.number, failure)
         else:
-            driver.settle(home).add_done_callback(refuse)
+            driver.settle(tenant).add_done_callback(refuse)
 
     def _follow(self, owner: Owner, sent: TaskSubscription, caller: Caller, method: str) -> None:
-        follower: Subscriber
+        subscriber: Subscriber
         if sent.HasField("thread"):
-            follower = owner.follow_thread(
-                owner.home(sent.thread.user), sent.thread, scope=caller.scope, wake=self._wake
+            subscriber = owner.follow_thread(
+                owner.tenant(sent.thread.user), sent.thread, scope=caller.scope, wake=self._wake
             )
         else:
-            home, row = caller.find(owner, sent.id)
+            tenant, row = caller.find(owner, sent.id)
             after = sent.after if sent.HasField("after") else None
-            follower = owner.follow_task(home, row, after=after, wake=self._wake)
-        self._followers[sent.number] = follower
+            subscriber = owner.follow_task(tenant, row, after=after, wake=self._wake)
+        self._subscribers[sent.number] = subscriber
         checked_s = self._loop.time() if sent.credential.HasField("token") else None
-        self._subscriptions[follower] = _Subscription(
+        self._subscriptions[subscriber] = _Subscription(
             number=sent.number, caller=caller, credential=sent.credential, method=method, checked_s=checked_s
         )
-        follower.on_change()
+        subscriber.on_change()
 
     def _refuse(self, number: int, error: CoordinatorError) -> None:
         self._end(number)
@@ -168,21 +168,21 @@ class FollowStream:
         self._has_news.set()
 
     def _end(self, number: int) -> None:
-        follower = self._followers.pop(number, None)
-        if follower:
-            follower.close()
-            del self._subscriptions[follower]
+        subscriber = self._subscribers.pop(number, None)
+        if subscriber:
+            subscriber.close()
+            del self._subscriptions[subscriber]
 
     async def _collect(self) -> FollowTasksResponse:
         """Return the next response: the errors of refused subscriptions, and the updates of those that have changed."""
         due = list(self._due)
         self._due = {}
         now_s = self._loop.time()
-        for follower in due:
-            subscription = self._subscriptions.get(follower)
+        for subscriber in due:
+            subscription = self._subscriptions.get(subscriber)
             if subscription is None or subscription.checked_s is None:
                 continue
-            if now_s >= subscription.checked_s + RECHECK_S or follower.has_ended:
+            if now_s >= subscription.checked_s + RECHECK_S or subscriber.has_ended:
                 subscription.checked_s = now_s
                 (caller,) = await self._identify([subscription.credential], subscription.method)
                 if isinstance(caller, CoordinatorError):
@@ -191,26 +191,26 @@ class FollowStream:
         self._refusals = FollowTasksResponse()
         try:
             self._owners.driver.apply(self._pull, due, response)
-        except CoordinatorError:  # The owners were discarded, which has woken their followers again.
+        except CoordinatorError:  # The owners were discarded, which has woken their subscribers again.
             del response.updates[-1:]  # It may be incomplete.
         return response
 
     def _pull(self, due: list[Subscriber], response: FollowTasksResponse) -> None:
         size_bytes = 0
-        for follower in due:
-            subscription = self._subscriptions.get(follower)
+        for subscriber in due:
+            subscription = self._subscriptions.get(subscriber)
             if subscription is None:
                 continue
             if size_bytes >= model.BATCH_BYTES:
-                self._wake(follower)  # It goes into the next frame.
+                self._wake(subscriber)  # It goes into the next frame.
                 continue
             try:
-                subscription.caller.check_access(follower.home)
+                subscription.caller.check_access(subscriber.tenant)
             except CoordinatorError as error:
                 self._refuse(subscription.number, error)
                 continue
             update = response.updates.add()  # Filled in place, which saves a copy.
-            follower.pull(update)
+            subscriber.pull(update)
             update_bytes = update.ByteSize()
             if not update_bytes:
                 del response.updates[-1]
@@ -219,7 +219,7 @@ class FollowStream:
             update.number = subscription.number
             if subscription.caller.scope.user is not None:
                 _restrict_to_user(update)
-            if follower.has_ended:
+            if subscriber.has_ended:
                 self._end(subscription.number)
 
 

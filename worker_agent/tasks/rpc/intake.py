@@ -33,7 +33,7 @@ from worker_agent.tasks.dispatcher.pool import Pool
 from worker_agent.tasks.dispatcher.waiting_turns import Ticket
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.threads.rows import has_turn
 from worker_agent.tasks.rpc.arguments.checker import ArgumentChecker
 from worker_agent.tasks.rpc.callers import Caller, Callers, audit_refusal
@@ -125,7 +125,7 @@ class Intake:
         callers = await self._callers.identify_each(peer, credentials, "SubmitTasks", constraints)
         policy = await self._quotas.policy_cache.get()
         # Last, because a router retries NotPrimary for the first submission only if the whole call fails with it.
-        owner = await self._owners.at(key_hash(model.home_of(tasks[0])))
+        owner = await self._owners.at(key_hash(model.tenant_of(tasks[0])))
 
         gateway = peer.id if peer else request.instance_id
         items = [
@@ -185,20 +185,20 @@ class Intake:
             await self.waiting_turns[valid[0].task.id].wait()
         ticket = self._driver.apply(_request_admission, owner, valid)
         if ticket:
-            changed_homes = await self._accept_if_admitted(valid, ticket, owner=owner, refuse_at_s=refuse_at_s)
+            changed_tenants = await self._accept_if_admitted(valid, ticket, owner=owner, refuse_at_s=refuse_at_s)
         else:
-            changed_homes = await self._charge_and_accept(valid, owner, refuse_at_s)
-        await self._driver.settle_all(changed_homes)
+            changed_tenants = await self._charge_and_accept(valid, owner, refuse_at_s)
+        await self._driver.settle_all(changed_tenants)
 
         if events:
             await asyncio.gather(*(self._record_event(item) for item in valid if item.is_webhook_event))
 
     async def _accept_if_admitted(
         self, items: list[_Item], ticket: Ticket, *, owner: Owner, refuse_at_s: float
-    ) -> set[Home]:
+    ) -> set[Tenant]:
         """Wait until admission control admits or refuses a batch's new turns, then charge and store what may be stored.
 
-        Always releases the ticket. Returns the `Home`s whose writes the caller must wait for.
+        Always releases the ticket. Returns the `Tenant`s whose writes the caller must wait for.
         """
         has_left = self.waiting_turns.setdefault(ticket.entry.id, asyncio.Event())
         try:
@@ -231,7 +231,7 @@ class Intake:
     def _pool_of(self, ticket: Ticket) -> Pool:
         return self._owners.node.dispatcher.pool(ticket.entry.pool)
 
-    async def _charge_and_accept(self, valid: list[_Item], owner: Owner, refuse_at_s: float) -> set[Home]:
+    async def _charge_and_accept(self, valid: list[_Item], owner: Owner, refuse_at_s: float) -> set[Tenant]:
         # A refused turn is free, or a user would use up the quota by trying again.
         charges = [self._charge_item(item) for item in valid if item.needs_charge and not item.refusal_if_new]
         if charges:
@@ -287,21 +287,21 @@ class Intake:
         submissions = [each.submission for each in sent if each.HasField("submission")]
         await self._router.catalog.get(lambda catalog: model.defines_all(catalog, submissions))
         owner = await self._owners.at(place)
-        replies, homes = self._driver.apply(owner.inbox.apply_all, sent)
-        await self._driver.settle_all(homes)
+        replies, tenants = self._driver.apply(owner.inbox.apply_all, sent)
+        await self._driver.settle_all(tenants)
         return replies
 
     async def local_statuses(self, task_ids: Sequence[str]) -> list[TaskStatus]:
         """Return the statuses of those tasks that this worker would own, once they are durable."""
-        statuses: list[tuple[Home, TaskStatus]] = []
+        statuses: list[tuple[Tenant, TaskStatus]] = []
         for count, task_id in enumerate(task_ids, 1):
             owner = self._owners.node.owner_at(model.task_hash(task_id))
             if owner:
-                home = self._driver.apply(owner.table.gate_of, task_id)
-                statuses.append((home, self._driver.apply(owner.queries.status_of, task_id)))
+                tenant = self._driver.apply(owner.table.gate_of, task_id)
+                statuses.append((tenant, self._driver.apply(owner.queries.status_of, task_id)))
             if count % STATUS_SLICE == 0:
                 await asyncio.sleep(0)
-        await asyncio.gather(*map(self._driver.settle, {home for home, _ in statuses}))
+        await asyncio.gather(*map(self._driver.settle, {tenant for tenant, _ in statuses}))
         return [status for _, status in statuses]
 
     # The implementation of `jobs.Cluster`
@@ -333,15 +333,15 @@ def _identify(owner: Owner, task: TaskSubmission, caller: Caller) -> None:
 
     Raises NotPrimary if the submission has another owner, and the errors of `Caller.check_access`.
     """
-    home_name = model.home_of(task)
-    if owner.is_closed or not owner.first_hash <= key_hash(home_name) <= owner.last_hash:
+    tenant_name = model.tenant_of(task)
+    if owner.is_closed or not owner.first_hash <= key_hash(tenant_name) <= owner.last_hash:
         raise NotPrimary("the task belongs to another shard")
-    home = owner.home(home_name)
-    caller.check_access(home)
+    tenant = owner.tenant(tenant_name)
+    caller.check_access(tenant)
     if task.thread:
-        owner.threads.find(home, task.thread, caller.scope)
+        owner.threads.find(tenant, task.thread, caller.scope)
     # With the generation, an erasure from now on refuses this id.
-    task.generation = home.generation.number
+    task.generation = tenant.generation.number
     task.id = model.new_task_id(task, owner.context.grants.keys().task_id_key, task.generation)
 
 
@@ -366,25 +366,27 @@ def _are_stored(owner: Owner, items: Iterable[_Item]) -> bool:
     return not owner.is_closed and all(owner.table.row(owner.table.gate_of(task_id), task_id) for task_id in task_ids)
 
 
-def _accept(owner: Owner, items: Iterable[_Item]) -> set[Home]:
+def _accept(owner: Owner, items: Iterable[_Item]) -> set[Tenant]:
     """Store the submissions that no quota or admission control has refused, and set the outcome of every item.
 
-    Returns the `Home`s (each one user's stored rows) whose writes must be durable before the caller is answered.
+    Returns the `Tenant`s (each one user's stored rows) whose writes must be durable before the caller is answered.
     """
     if owner.is_closed:
         raise NotPrimary("the tasks' shard has another owner now")
-    homes: set[Home] = set()
+    tenants: set[Tenant] = set()
     new_nonces: set[str] = set()
     now_ms = owner.context.clock.wall_ms()
     for item in items:
         task = item.task
         try:
-            home = owner.home(model.home_of(task))
-            homes.add(home)
-            home.cut()
+            tenant = owner.tenant(model.tenant_of(task))
+            tenants.add(tenant)
+            tenant.cut()
             # A refusal would tell the caller that no task exists, which is untrue for a repeat of an accepted one.
             refusal = item.refusal_if_new
-            if refusal and not (owner.table.row(home, task.id) or owner.acceptance.is_exempt_from_limits(home, task)):
+            if refusal and not (
+                owner.table.row(tenant, task.id) or owner.acceptance.is_exempt_from_limits(tenant, task)
+            ):
                 item.outcome = SubmitOutcome(error=encode_error(refusal))
                 continue
             is_in_order = not task.after_nonce or task.after_nonce in new_nonces
@@ -392,14 +394,14 @@ def _accept(owner: Owner, items: Iterable[_Item]) -> set[Home]:
             if is_new:
                 new_nonces.add(task.nonce)
             item.outcome = SubmitOutcome(id=task.id, is_duplicate=not is_new)
-            row = owner.table.row(home, task.id) if task.thread else None
+            row = owner.table.row(tenant, task.id) if task.thread else None
             if row:
-                if not is_new and not has_turn(home, row.task):
+                if not is_new and not has_turn(tenant, row.task):
                     raise InvalidRequest("the message was posted to a thread that is deleted now; give it another id")
                 item.outcome.thread_position = row.task.thread_position
         except CoordinatorError as error:
             item.outcome = SubmitOutcome(error=encode_error(error))
-    return homes
+    return tenants
 
 
 def _deliveries_unavailable(error: Exception) -> SubmitOutcome:

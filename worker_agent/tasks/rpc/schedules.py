@@ -146,7 +146,7 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
         owner = await self._owners.at(request.first_hash)
         driver = self._owners.driver
         after = IndexedKey(SCHEDULE_PREFIX + request.after.name, request.after.user)
-        entries = owner.homes.walk(SCHEDULE_PREFIX, after=after)
+        entries = owner.tenants.walk(SCHEDULE_PREFIX, after=after)
         page = driver.apply(lambda: list(islice(entries, PAGE_SCHEDULES)))
         tasks = set(request.tasks)
         throttle = WalkThrottle()
@@ -158,7 +158,7 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
                 is_loop = definition.timing.is_loop
                 found.append(ScheduleCount(task=definition.task, is_loop=is_loop, count=1, example=_key_of(entry)))
             await throttle.step()
-        await driver.settle(owner.homes.gate)  # Raises unless this worker is still the shard's only primary.
+        await driver.settle(owner.tenants.gate)  # Raises unless this worker is still the shard's only primary.
         return schedule_pb2.CountSchedulesResponse(
             counts=add_up(found),
             last_hash=owner.last_hash,
@@ -221,18 +221,18 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
         """
         owner = await self._owners.at(key_hash(user))
         driver = self._owners.driver
-        home = driver.apply(owner.home, user)
+        tenant = driver.apply(owner.tenant, user)
 
         def read() -> list[tuple[Rows, Task | None]]:
-            if home.generation.is_erasing:
+            if tenant.generation.is_erasing:
                 raise being_erased(user)
-            found = [owner.schedules.read_rows(home, each) for each in ([name] if name else names_of(home))]
+            found = [owner.schedules.read_rows(tenant, each) for each in ([name] if name else names_of(tenant))]
             return [
-                (each, owner.schedules.final_record(home, each.status) if decide.has_open_run(each.status) else None)
+                (each, owner.schedules.final_record(tenant, each.status) if decide.has_open_run(each.status) else None)
                 for each in found
             ]
 
-        return await driver.ask(home, read)
+        return await driver.ask(tenant, read)
 
     async def _find(self, user: str, name: str, scope: Scope) -> list[Rows]:
         """Return a user's schedules whose tasks `scope` allows: one by name, or all if `name` is empty.
@@ -259,8 +259,8 @@ def _read_definition(owner: Owner, entry: IndexedKey) -> ScheduleDefinition | No
 
     Return None if the schedule has been deleted meanwhile, or its user's rows are corrupt so that it cannot run.
     """
-    home = owner.homes.peek(entry.user)
-    stored = home.get(entry.key) if home else None
+    tenant = owner.tenants.peek(entry.user)
+    stored = tenant.get(entry.key) if tenant else None
     return ScheduleDefinition.FromString(stored) if stored else None
 
 

@@ -51,11 +51,11 @@ def _describe_if_new(driver: Driver, turn: TaskSubmission, caller: Caller) -> Qu
     """
     context = driver.node.context
     caller.restrict(turn, context.catalog, context.settings)
-    home_name = model.home_of(turn)
-    owner = driver.node.owner_at(key_hash(home_name))
+    tenant_name = model.tenant_of(turn)
+    owner = driver.node.owner_at(key_hash(tenant_name))
     if owner is None or not driver.tenures[owner].storage.may_read():
         return None
-    home = owner.home(home_name)
-    caller.check_access(home)
-    turn.id = model.new_task_id(turn, context.grants.keys().task_id_key, home.generation.number)
+    tenant = owner.tenant(tenant_name)
+    caller.check_access(tenant)
+    turn.id = model.new_task_id(turn, context.grants.keys().task_id_key, tenant.generation.number)
     return owner.acceptance.describe_new_turn(turn)

@@ -40,7 +40,7 @@ from worker_agent.tasks.owner import listing, resident_admin, scheduler, views
 from worker_agent.tasks.owner.host import Owners, ranges_of
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.secrets import Reencryption
-from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.rpc.attachment import InstanceStream
 from worker_agent.tasks.rpc.callers import Caller, Callers, check_user_access
 from worker_agent.tasks.rpc.constraints import confine_hello
@@ -68,7 +68,7 @@ PARSED_HERE_BYTES = 2 << 10
 class _Search:
     """An authorized thread search: the stored rows of the user to search, and the caller's scope."""
 
-    home: Home
+    tenant: Tenant
     scope: Scope
 
 
@@ -108,14 +108,14 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         return caller
 
     async def _with_task(
-        self, caller: Caller, task_id: str, action: Callable[[Owner, Home, TaskRow], T], *, is_change: bool = False
+        self, caller: Caller, task_id: str, action: Callable[[Owner, Tenant, TaskRow], T], *, is_change: bool = False
     ) -> T:
         """Call `action` on a task within the caller's scope, and return its result once the task's state is durable."""
         owner = await self._owners.at(model.task_hash(task_id))
         if is_change:
             self._owners.check_writable(owner)
-        home = self._driver.apply(owner.table.gate_of, task_id)
-        return await self._driver.ask(home, lambda: action(owner, *caller.find(owner, task_id)), is_change=is_change)
+        tenant = self._driver.apply(owner.table.gate_of, task_id)
+        return await self._driver.ask(tenant, lambda: action(owner, *caller.find(owner, task_id)), is_change=is_change)
 
     async def SubmitTasks(self, request: task_pb2.SubmitTasksRequest, context: Context) -> task_pb2.SubmitTasksResponse:
         _check_count(request.tasks)
@@ -157,9 +157,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         if not request.is_routed:
             return await self._router.call(request.id, "GetTask", request)  # type: ignore[no-any-return]
 
-        def describe(owner: Owner, home: Home, row: TaskRow) -> task_pb2.TaskInfo:
-            stage = row if request.is_stage else owner.table.current(home, row)
-            return views.publish(owner.queries.describe(home, stage, request.id))
+        def describe(owner: Owner, tenant: Tenant, row: TaskRow) -> task_pb2.TaskInfo:
+            stage = row if request.is_stage else owner.table.current(tenant, row)
+            return views.publish(owner.queries.describe(tenant, stage, request.id))
 
         task = await self._with_task(caller, request.id, describe)
         if request.adds_descendants:
@@ -169,10 +169,10 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
     async def ReadJournal(self, request: task_pb2.ReadJournalRequest, context: Context) -> task_pb2.ReadJournalResponse:
         caller = await self._caller(request, context, "ReadJournal")
 
-        def read(owner: Owner, home: Home, row: TaskRow) -> task_pb2.ReadJournalResponse:
+        def read(owner: Owner, tenant: Tenant, row: TaskRow) -> task_pb2.ReadJournalResponse:
             if caller.scope.user is not None:  # They hold the application's prompts, tool results and tracebacks.
                 raise Forbidden("a user's token may not read steps and logs; use a service token")
-            return owner.queries.read_journal(home, row, log=request.log, after=request.after)
+            return owner.queries.read_journal(tenant, row, log=request.log, after=request.after)
 
         if request.is_routed:
             page = await self._with_task(caller, request.id, read)
@@ -189,10 +189,10 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         if not request.is_routed:
             return task_pb2.CancelTaskResponse(task=await self._router.cancel(request.id))
 
-        def cancel(owner: Owner, home: Home, row: TaskRow) -> task_pb2.TaskInfo:
+        def cancel(owner: Owner, tenant: Tenant, row: TaskRow) -> task_pb2.TaskInfo:
             caller.check_thread(row.task.thread)
-            owner.cancel(home, row)
-            return views.publish(owner.queries.describe(home, owner.table.current(home, row), request.id))
+            owner.cancel(tenant, row)
+            return views.publish(owner.queries.describe(tenant, owner.table.current(tenant, row), request.id))
 
         task = await self._with_task(caller, request.id, cancel, is_change=True)
         return task_pb2.CancelTaskResponse(task=caller.redact(task))
@@ -207,10 +207,10 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         if caller.kind != "shard worker" or not signal.sender:  # A worker that passes a call on has named its caller.
             set_sender(signal, caller.sender)
 
-        def send(owner: Owner, home: Home, row: TaskRow) -> str:
+        def send(owner: Owner, tenant: Tenant, row: TaskRow) -> str:
             caller.check_thread(row.task.thread)
-            owner.signal(home, row, signal)
-            return home.user
+            owner.signal(tenant, row, signal)
+            return tenant.user
 
         if request.is_routed:
             user = await self._with_task(caller, request.id, send, is_change=True)
@@ -294,13 +294,13 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             await asyncio.sleep(0)
             if any(each.is_closed for each in owners):
                 raise NotPrimary("a shard has got another owner during the listing")
-        homes = {each.homes.gate for each in owners}
+        tenants = {each.tenants.gate for each in owners}
         for task_id in task_ids():
             place = model.task_hash(task_id)
             for owner in owners:
                 if owner.first_hash <= place <= owner.last_hash:
-                    homes.add(self._driver.apply(owner.table.gate_of, task_id))
-        await asyncio.gather(*map(self._driver.settle, homes))
+                    tenants.add(self._driver.apply(owner.table.gate_of, task_id))
+        await asyncio.gather(*map(self._driver.settle, tenants))
 
     async def ListResidents(
         self, request: task_pb2.ListResidentsRequest, context: Context
@@ -320,23 +320,23 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
     async def RestartResident(
         self, request: task_pb2.RestartResidentRequest, context: Context
     ) -> task_pb2.RestartResidentResponse:
-        def restart(owner: Owner, home: Home, _: Scope) -> task_pb2.RestartResidentResponse:
-            resident_admin.restart(owner, home, request.name)
+        def restart(owner: Owner, tenant: Tenant, _: Scope) -> task_pb2.RestartResidentResponse:
+            resident_admin.restart(owner, tenant, request.name)
             return task_pb2.RestartResidentResponse()
 
-        return await self._with_home(request, context, "RestartResident", restart, is_change=True)
+        return await self._with_tenant(request, context, "RestartResident", restart, is_change=True)
 
-    async def _with_home(
+    async def _with_tenant(
         self,
         request: Any,
         context: Context,
         method: str,
-        action: Callable[[Owner, Home, Scope], T],
+        action: Callable[[Owner, Tenant, Scope], T],
         *,
         is_change: bool = False,
         audit_action: str = "",
     ) -> T:
-        """Authorize a request, call `action` on its user's `Home`, and return the result once it is durable.
+        """Authorize a request, call `action` on its user's `Tenant`, and return the result once it is durable.
 
         A request without `is_routed` is forwarded to the user's owner instead. With `audit_action`, write the caller
         and the request's `user` and `name` to the audit log.
@@ -349,39 +349,39 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         owner = await self._owners.at(key_hash(request.user))
         if is_change:
             self._owners.check_writable(owner)
-        home = self._driver.apply(owner.home, request.user)
-        caller.check_access(home)
-        result = await self._driver.ask(home, partial(action, owner, home, caller.scope), is_change=is_change)
+        tenant = self._driver.apply(owner.tenant, request.user)
+        caller.check_access(tenant)
+        result = await self._driver.ask(tenant, partial(action, owner, tenant, caller.scope), is_change=is_change)
         if audit_action:
             audit.record(caller.name, audit_action, "ok", f"name={request.name} user={request.user}")
         return result
 
     async def ListThreads(self, request: task_pb2.ListThreadsRequest, context: Context) -> task_pb2.ListThreadsResponse:
-        def list_threads(owner: Owner, home: Home, scope: Scope) -> task_pb2.ListThreadsResponse:
-            return task_pb2.ListThreadsResponse(page=owner.threads.list_threads(home, request.range, scope))
+        def list_threads(owner: Owner, tenant: Tenant, scope: Scope) -> task_pb2.ListThreadsResponse:
+            return task_pb2.ListThreadsResponse(page=owner.threads.list_threads(tenant, request.range, scope))
 
-        return await self._with_home(request, context, "ListThreads", list_threads)
+        return await self._with_tenant(request, context, "ListThreads", list_threads)
 
     async def ReadThread(self, request: task_pb2.ReadThreadRequest, context: Context) -> task_pb2.ReadThreadResponse:
         if request.credential.is_webhook and request.range.thread != PHONE_THREAD:
             raise Forbidden(f"without a token, a gateway may only read the thread {PHONE_THREAD!r}")
 
-        def read(owner: Owner, home: Home, scope: Scope) -> task_pb2.ReadThreadResponse:
-            return task_pb2.ReadThreadResponse(page=owner.threads.read(home, request.range, scope))
+        def read(owner: Owner, tenant: Tenant, scope: Scope) -> task_pb2.ReadThreadResponse:
+            return task_pb2.ReadThreadResponse(page=owner.threads.read(tenant, request.range, scope))
 
-        return await self._with_home(request, context, "ReadThread", read)
+        return await self._with_tenant(request, context, "ReadThread", read)
 
     async def SearchThreads(
         self, request: task_pb2.SearchThreadsRequest, context: Context
     ) -> task_pb2.SearchThreadsResponse:
-        def prepare(owner: Owner, home: Home, scope: Scope) -> task_pb2.SearchThreadsResponse | _Search:
-            return _Search(home, scope)
+        def prepare(owner: Owner, tenant: Tenant, scope: Scope) -> task_pb2.SearchThreadsResponse | _Search:
+            return _Search(tenant, scope)
 
         # After this, every earlier change can be read from the store.
-        prepared = await self._with_home(request, context, "SearchThreads", prepare)
+        prepared = await self._with_tenant(request, context, "SearchThreads", prepare)
         if not isinstance(prepared, _Search):  # Another worker has answered.
             return prepared
-        page = await self._owners.search(prepared.home, request.search, prepared.scope)
+        page = await self._owners.search(prepared.tenant, request.search, prepared.scope)
         return task_pb2.SearchThreadsResponse(page=page)
 
     async def UpdateThread(
@@ -391,55 +391,55 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         if request.credential.is_webhook and not is_heard_in_call:
             raise Forbidden(f"without a token, a gateway may only report what was heard in the thread {PHONE_THREAD!r}")
 
-        def update(owner: Owner, home: Home, scope: Scope) -> task_pb2.UpdateThreadResponse:
-            head = owner.threads.get(home, request.thread, scope)
+        def update(owner: Owner, tenant: Tenant, scope: Scope) -> task_pb2.UpdateThreadResponse:
+            head = owner.threads.get(tenant, request.thread, scope)
             if request.HasField("rewind"):
-                owner.rewinds.request(home, head, request.rewind, request.id)
+                owner.rewinds.request(tenant, head, request.rewind, request.id)
             elif request.HasField("heard"):
-                owner.transcripts.add_heard(home, head, request.heard)
+                owner.transcripts.add_heard(tenant, head, request.heard)
             else:
-                owner.transcripts.set_title(home, head, check_title(request.title))
-            head = owner.threads.get(home, request.thread, scope)
-            return task_pb2.UpdateThreadResponse(thread=owner.threads.describe(home, head))
+                owner.transcripts.set_title(tenant, head, check_title(request.title))
+            head = owner.threads.get(tenant, request.thread, scope)
+            return task_pb2.UpdateThreadResponse(thread=owner.threads.describe(tenant, head))
 
-        return await self._with_home(request, context, "UpdateThread", update, is_change=True)
+        return await self._with_tenant(request, context, "UpdateThread", update, is_change=True)
 
     async def DeleteThread(
         self, request: task_pb2.DeleteThreadRequest, context: Context
     ) -> task_pb2.DeleteThreadResponse:
-        def delete(owner: Owner, home: Home, scope: Scope) -> task_pb2.DeleteThreadResponse:
-            if owner.threads.find(home, request.thread, scope):
-                owner.thread_deletion.start(home, request.thread)
+        def delete(owner: Owner, tenant: Tenant, scope: Scope) -> task_pb2.DeleteThreadResponse:
+            if owner.threads.find(tenant, request.thread, scope):
+                owner.thread_deletion.start(tenant, request.thread)
             return task_pb2.DeleteThreadResponse()
 
-        return await self._with_home(request, context, "DeleteThread", delete, is_change=True)
+        return await self._with_tenant(request, context, "DeleteThread", delete, is_change=True)
 
     async def SetSecret(self, request: task_pb2.SetSecretRequest, context: Context) -> task_pb2.SetSecretResponse:
-        def put(owner: Owner, home: Home, scope: Scope) -> task_pb2.SetSecretResponse:
+        def put(owner: Owner, tenant: Tenant, scope: Scope) -> task_pb2.SetSecretResponse:
             _check_may_use_secrets(scope)
-            owner.secrets.put(home, request.name, request.value)
+            owner.secrets.put(tenant, request.name, request.value)
             return task_pb2.SetSecretResponse()
 
-        return await self._with_home(
+        return await self._with_tenant(
             request, context, "SetSecret", put, is_change=True, audit_action=audit.SET_SECRET_ACTION
         )
 
     async def ListSecrets(self, request: task_pb2.ListSecretsRequest, context: Context) -> task_pb2.ListSecretsResponse:
-        def list_secrets(owner: Owner, home: Home, scope: Scope) -> task_pb2.ListSecretsResponse:
+        def list_secrets(owner: Owner, tenant: Tenant, scope: Scope) -> task_pb2.ListSecretsResponse:
             _check_may_use_secrets(scope)
-            return task_pb2.ListSecretsResponse(secrets=owner.secrets.list_secrets(home))
+            return task_pb2.ListSecretsResponse(secrets=owner.secrets.list_secrets(tenant))
 
-        return await self._with_home(request, context, "ListSecrets", list_secrets)
+        return await self._with_tenant(request, context, "ListSecrets", list_secrets)
 
     async def DeleteSecret(
         self, request: task_pb2.DeleteSecretRequest, context: Context
     ) -> task_pb2.DeleteSecretResponse:
-        def delete(owner: Owner, home: Home, scope: Scope) -> task_pb2.DeleteSecretResponse:
+        def delete(owner: Owner, tenant: Tenant, scope: Scope) -> task_pb2.DeleteSecretResponse:
             _check_may_use_secrets(scope)
-            owner.secrets.delete(home, request.name)
+            owner.secrets.delete(tenant, request.name)
             return task_pb2.DeleteSecretResponse()
 
-        return await self._with_home(
+        return await self._with_tenant(
             request, context, "DeleteSecret", delete, is_change=True, audit_action=audit.DELETE_SECRET_ACTION
         )
 
@@ -452,9 +452,11 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             if owner.secrets.newest_key_number() < request.key_number:
                 raise NotPrimary(f"worker {self._owners.worker_id} has not received the new key yet")
             # A secret that arrives from now on is written with the new key.
-            for group in self._driver.in_groups(owner.homes.having(SECRET_PREFIX), REENCRYPTED_TOGETHER):
+            for group in self._driver.in_groups(owner.tenants.having(SECRET_PREFIX), REENCRYPTED_TOGETHER):
                 self._owners.check_writable(owner)
-                changes = [self._driver.ask(home, partial(owner.secrets.reencrypt, home, counts)) for home in group]
+                changes = [
+                    self._driver.ask(tenant, partial(owner.secrets.reencrypt, tenant, counts)) for tenant in group
+                ]
                 await asyncio.gather(*changes)
         return task_pb2.ReencryptSecretsResponse(
             ranges=ranges_of(owners), reencrypted=counts.reencrypted, unreadable=counts.unreadable
@@ -463,23 +465,25 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
     async def ListConnections(
         self, request: task_pb2.ListConnectionsRequest, context: Context
     ) -> task_pb2.ListConnectionsResponse:
-        def list_connections(owner: Owner, home: Home, scope: Scope) -> task_pb2.ListConnectionsResponse:
+        def list_connections(owner: Owner, tenant: Tenant, scope: Scope) -> task_pb2.ListConnectionsResponse:
             _check_may_use_secrets(scope)
-            return task_pb2.ListConnectionsResponse(connections=[each.info for each in owner.connections.grants(home)])
+            return task_pb2.ListConnectionsResponse(
+                connections=[each.info for each in owner.connections.grants(tenant)]
+            )
 
-        return await self._with_home(request, context, "ListConnections", list_connections)
+        return await self._with_tenant(request, context, "ListConnections", list_connections)
 
     async def DeleteConnection(
         self, request: task_pb2.DeleteConnectionRequest, context: Context
     ) -> task_pb2.DeleteConnectionResponse:
         deleted = OAuthGrant()  # It stays empty on a worker that only passes the call on.
 
-        def delete(owner: Owner, home: Home, scope: Scope) -> task_pb2.DeleteConnectionResponse:
+        def delete(owner: Owner, tenant: Tenant, scope: Scope) -> task_pb2.DeleteConnectionResponse:
             _check_may_use_secrets(scope)
-            deleted.CopyFrom(owner.connections.delete(home, request.name))
+            deleted.CopyFrom(owner.connections.delete(tenant, request.name))
             return task_pb2.DeleteConnectionResponse()
 
-        response = await self._with_home(
+        response = await self._with_tenant(
             request, context, "DeleteConnection", delete, is_change=True, audit_action=audit.DELETE_CONNECTION_ACTION
         )
         if deleted.HasField("revocation"):
@@ -496,8 +500,8 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             caller_of(context), request.credential, "ReceiveAuthorization", constraints
         )
 
-        def receive(owner: Owner, home: Home, row: TaskRow) -> task_pb2.ReceiveAuthorizationResponse:
-            return owner.connections.receive(home, row.task, request)
+        def receive(owner: Owner, tenant: Tenant, row: TaskRow) -> task_pb2.ReceiveAuthorizationResponse:
+            return owner.connections.receive(tenant, row.task, request)
 
         return await self._with_task(caller, turn_of_state(request.state), receive, is_change=True)
 
@@ -519,7 +523,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
     ) -> task_pb2.GetPoolStatsResponse:
         if not request.is_routed:
             return await self._router.stats(request.pool)
-        ranges = ranges_of([each for each in await self._owners.confirmed() if each.homes.is_counted])
+        ranges = ranges_of([each for each in await self._owners.confirmed() if each.tenants.is_counted])
         pools = [each for each in self._owners.stats() if request.pool in ("", each.pool)]
         return task_pb2.GetPoolStatsResponse(pools=pools, ranges=ranges)
 

@@ -66,8 +66,8 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         check_user(user)
         owner, driver = await self._owners.at(key_hash(user)), self._owners.driver
         self._owners.check_writable(owner)
-        home = driver.apply(owner.home, user)
-        await driver.ask(home, lambda: owner.suspension.set_suspended(home, is_suspended), is_change=True)
+        tenant = driver.apply(owner.tenant, user)
+        await driver.ask(tenant, lambda: owner.suspension.set_suspended(tenant, is_suspended), is_change=True)
 
     async def EraseUser(self, request: user_pb2.EraseUserRequest, context: Context) -> user_pb2.EraseUserResponse:
         _check(request.user, request.above)
@@ -85,8 +85,8 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     async def _revoke_grants(self, user: str) -> dict[str, str]:
         """Revoke a user's connections at their services, and return the problems by their names."""
         owner = await self._owners.at(key_hash(user))
-        home = self._owners.driver.apply(owner.home, user)
-        grants = self._owners.driver.apply(owner.connections.grants, home)
+        tenant = self._owners.driver.apply(owner.tenant, user)
+        grants = self._owners.driver.apply(owner.connections.grants, tenant)
         problems = await asyncio.gather(*map(revoke, grants))
         return {grant.info.name: problem for grant, problem in zip(grants, problems, strict=True) if problem}
 

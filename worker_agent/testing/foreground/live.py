@@ -102,8 +102,8 @@ class _ForegroundTransport(Transport):
             if value:
                 signal = new_signal(name, json.loads(value))
                 signal.sender = _allowed_sender(wait, name)
-                home, row = self._cluster.find(self._assignment.task_id)
-                self._cluster.driver.apply(self._cluster.owner.signal, home, row, signal)
+                tenant, row = self._cluster.find(self._assignment.task_id)
+                self._cluster.driver.apply(self._cluster.owner.signal, tenant, row, signal)
                 return
 
 

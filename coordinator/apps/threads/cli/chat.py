@@ -90,11 +90,11 @@ def chat(
                     continue
                 if reader:
                     handle, attachments = reader.post(name, line, attachments, arguments), []
-                    _TurnFollower(tasks, handle, printer, reader).run()
+                    _TurnWatcher(tasks, handle, printer, reader).run()
                     continue
                 # The parameters may change with a reload.
                 given = {key: messages if key == "messages" else line for key in _parameters(tasks, name, arguments)}
-                reply = _TurnFollower(tasks, tasks.submit(name, arguments | given, user=user), printer).run()
+                reply = _TurnWatcher(tasks, tasks.submit(name, arguments | given, user=user), printer).run()
                 history = [*messages, {"role": "assistant", "content": reply}] if reply else messages
             except CoordinatorError as error:
                 printer.note(f"error: {error}")
@@ -129,7 +129,7 @@ def _resume(tasks: TasksClient, reader: ThreadReader) -> None:
         echo("answer with `clusterctl threads answer`", err=True)
     if asked:
         try:
-            _TurnFollower(tasks, tasks.handle(asked.turn), ReplyPrinter(), reader).run()
+            _TurnWatcher(tasks, tasks.handle(asked.turn), ReplyPrinter(), reader).run()
         except TaskError as error:
             echo(f"error: {error}", err=True)
 
@@ -162,7 +162,7 @@ class _Question(NamedTuple):
     """Tells successive waits for one signal apart."""
 
 
-class _TurnFollower:
+class _TurnWatcher:
     """Follows one submitted message."""
 
     def __init__(

@@ -11,13 +11,13 @@ from coordinator.features.cron.model import CatchUpPolicy, CronJob
 
 
 def serving_workers(state: State, job: CronJob) -> list[str]:
-    """Return the job's available workers that have its labels: the owner first, then the backups.
+    """Return the job's available workers that have its labels: the owner first, then the standbys.
 
     Draining workers are a last resort, because a new run would delay the drain.
     """
     found: list[str] = []
     draining: list[str] = []
-    for name in (job.owner, *job.backups):
+    for name in (job.owner, *job.standbys):
         node = state.nodes.get(name) if name else None
         # A worker that came back stateless owns its jobs until they have moved, but must not see their secrets.
         if node and node.is_serving and not node.is_stateless and node.has_labels(job.spec.required_labels):
@@ -26,8 +26,8 @@ def serving_workers(state: State, job: CronJob) -> list[str]:
 
 
 def affects_launches(before: CronJob, after: CronJob) -> bool:
-    """Return whether the definition, owner or backups changed, which affects unfinished launches."""
-    return (before.spec, before.owner, before.backups) != (after.spec, after.owner, after.backups)
+    """Return whether the definition, owner or standbys changed, which affects unfinished launches."""
+    return (before.spec, before.owner, before.standbys) != (after.spec, after.owner, after.standbys)
 
 
 def waits_without_deadline(state: State, job: CronJob) -> bool:
@@ -45,7 +45,7 @@ def no_worker_reason(state: State, job: CronJob, unfit: Mapping[str, str] = Mapp
         known = [node for node in state.nodes.values() if node.state is not NodeState.LEFT]
         if not any(node.has_labels(job.spec.required_labels) for node in known):
             return f"no worker has the labels {labels}"
-    candidates = [name for name in (job.owner, *job.backups) if name]
+    candidates = [name for name in (job.owner, *job.standbys) if name]
     return ", ".join(_describe_worker(state, job, name, unfit) for name in candidates) or "it has no owner"
 
 

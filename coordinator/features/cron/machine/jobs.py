@@ -111,18 +111,19 @@ def set_job_paused(draft: Draft, command: command_pb2.SetJobPaused) -> None:
 
 
 def assign_jobs(draft: Draft, command: command_pb2.AssignJobs) -> None:
-    """Set the owners and backups of jobs."""
+    """Set the owners and standbys of jobs."""
     for assignment in command.assignments:
         job = JOBS.of(draft).get(assignment.job_id)
         if job is None:
             continue
         if assignment.owner:
             draft.node(assignment.owner)
-        backups = tuple(assignment.backups)
-        if assignment.owner in backups or len(set(backups)) != len(backups):
+        standbys = tuple(assignment.standbys)
+        if assignment.owner in standbys or len(set(standbys)) != len(standbys):
             raise Refused(
-                RefusalReason.INVALID, f"job {job.id}: owner {assignment.owner} and backups {backups} must be distinct"
+                RefusalReason.INVALID,
+                f"job {job.id}: owner {assignment.owner} and standbys {standbys} must be distinct",
             )
-        put_job(draft, replace(job, owner=assignment.owner, backups=backups))
+        put_job(draft, replace(job, owner=assignment.owner, standbys=standbys))
         if job.owner != assignment.owner:
             draft.record("cron", job.id, f"owner changed from {job.owner or 'none'} to {assignment.owner or 'none'}")

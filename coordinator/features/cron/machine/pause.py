@@ -42,9 +42,9 @@ def on_settings_changed(draft: Draft, before: ClusterSettings) -> None:
 
 
 def forget_workers(draft: Draft) -> None:
-    """Clear the owner and backup workers of every job, when a backup is restored onto new workers."""
+    """Clear the owner and standbys of every job, when a backup is restored onto new workers."""
     for _, job in sorted(JOBS.of(draft).items()):
-        put_job(draft, replace(job, owner="", backups=()))
+        put_job(draft, replace(job, owner="", standbys=()))
 
 
 def end_open_launches(draft: Draft) -> None:

@@ -31,7 +31,7 @@ NOT_SWEPT = (
     # These call no cluster, or start their own.
     "alerts export grafana", "backup verify", "certs init", "certs issue", "certs roles", "certs show", "completion",
     "config check", "cron import", "dev", "init", "metrics list", "restore cluster", "restore masters",
-    "run", "scale simulate", "serve", "service", "tokens mint",
+    "run", "scale simulate", "serve", "tokens mint", "windows",
     # These run until they are stopped, and outlast an outage.
     "lb watch", "ui",
 )  # fmt: skip

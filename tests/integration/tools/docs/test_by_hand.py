@@ -67,8 +67,8 @@ def test_a_cluster_is_built_by_hand(tmp_path: Path, consul_binary: Path, monkeyp
     assert "w3 is in sync" in output
     assert "w3 is primary, was" in output
     before, after, *_ = re.findall(r"(?m)^report .*? (w[123]) +(w[123])", output)
-    (_, first_backup), (new_owner, _) = before, after
-    assert new_owner == first_backup
+    (_, first_standby), (new_owner, _) = before, after
+    assert new_owner == first_standby
     assert '"id": "w1"' in output
     assert "w4 is deregistered from the masters and Consul" in output
 

@@ -281,7 +281,7 @@ def test_a_person_chats_while_another_terminal_follows(chats: Chats) -> None:
     wait_until(lambda: client.threads.read("main", user=user.name).approvals, "the turn asks")
     with (
         at_keyboard(*command, "chat", "chat", "--user", user.name) as chat,
-        at_keyboard(*command, "threads", "show", "main", "--user", user.name, "--after", "1", "-f") as follower,
+        at_keyboard(*command, "threads", "show", "main", "--user", user.name, "--after", "1", "-f") as subscriber,
     ):
         assert "approval: Send" in chat.read_to("no answer> ")
         chat.type("y")
@@ -297,10 +297,10 @@ def test_a_person_chats_while_another_terminal_follows(chats: Chats) -> None:
         chat.process.send_signal(signal.SIGINT)
         said = chat.read_to(prompt)
         assert ("cancelled" in said, "five" in said) == (True, False), said
-        assert follower.read_to("end: cancelled").startswith("   2  assistant: [call send")
+        assert subscriber.read_to("end: cancelled").startswith("   2  assistant: [call send")
 
         client.threads.delete("main", user=user.name)
-        follower.read_to("not found")
+        subscriber.read_to("not found")
         chat.type("again")
         assert chat.read_to(prompt) == f"again\n1: again\n{prompt}"
 
@@ -615,7 +615,7 @@ def test_a_chat_is_reloaded_and_stopped(chats: Chats) -> None:
 
 @pytest.mark.full
 @pytest.mark.parametrize("victim", ["runner", "other"])
-def test_a_follower_ends_with_the_stored_text_after_a_kill(chats: Chats, victim: str) -> None:
+def test_a_subscriber_ends_with_the_stored_text_after_a_kill(chats: Chats, victim: str) -> None:
     """Of several users, some lose their owner too."""
     threads, users = chats.cluster.client().threads, [chats.user() for _ in range(4)]
     turns, streams, drafts = [], [], dict[str, str]()

@@ -264,7 +264,7 @@ class TestViews:
         shard = records.Shard(id=65_535, epoch=99_999, primary=pod, in_sync=[other, pod], joining=[other])
         move = records.Move(id=7, shard_id=9, source=pod, target=other, reason="balance " * 30)
         spec = records.CronJobSpec(id="nightly_report_of_everything", schedule="*/15 0-6 1,15 * 1-5")
-        job = records.CronJob(spec=spec, owner=pod, backups=[other, pod])
+        job = records.CronJob(spec=spec, owner=pod, standbys=[other, pod])
         launch = records.Launch(job_id=spec.id, worker=pod, reason="its worker was lost " * 5)
         for text in (
             nodes_table([view]),

@@ -97,14 +97,14 @@ def test_counters_accumulate_fractional_rates() -> None:
 )
 def test_invalid_install_options(arguments: str, capsys: pytest.CaptureFixture[str]) -> None:
     """They are usage errors that repeat no secret."""
-    assert run(["service", "install", *arguments.split()]) == 2
+    assert run(["windows", "install", *arguments.split()]) == 2
     assert "hunter2" not in capsys.readouterr().err
 
 
 @pytest.mark.skipif(os.name == "nt", reason="tests the other platforms")
 def test_other_platforms_get_a_clear_error(capsys: pytest.CaptureFixture[str]) -> None:
     """Neither the commands nor the provisioner fail on an import."""
-    assert run(["service", "list"]) == 1
+    assert run(["windows", "list"]) == 1
     assert "needs Windows" in capsys.readouterr().err
     config = ClusterConfig(provisioner=ProvisionerSettings(kind="windows-service"))
     with pytest.raises(ProvisionerError, match="run on Windows"):

@@ -58,8 +58,8 @@ class World:
         response = AuthorizationResponse(code=query.get("code", ""), error=query.get("error", ""))
         request = ReceiveAuthorizationRequest(name=self.connection.name, state=query["state"], response=response)
         cluster = self.tester._cluster
-        home, row = cluster.find(turn_of_state(request.state))
-        received = cluster.driver.apply(cluster.owner.connections.receive, home, row.task, request)
+        tenant, row = cluster.find(turn_of_state(request.state))
+        received = cluster.driver.apply(cluster.owner.connections.receive, tenant, row.task, request)
         arguments = {"action": "exchange", "link_id": received.link_id}
         task_id = await self.tester.start(f"connections.{self.connection.name}", arguments, user=received.user)
         outcome = await self.tester.result(task_id)
@@ -332,8 +332,8 @@ async def test_a_refresh_does_not_undo_an_operators_disconnection(world: World) 
     await world.connect()
     await world.tester.advance(3600)
     cluster = world.tester._cluster
-    home = cluster.owner.home("ann")
-    world.server.after_refresh = lambda: cluster.driver.apply(cluster.owner.connections.delete, home, "notes")
+    tenant = cluster.owner.tenant("ann")
+    world.server.after_refresh = lambda: cluster.driver.apply(cluster.owner.connections.delete, tenant, "notes")
     with pytest.raises(NotConnected):
         await world.use()
     assert not world.server.has_grant(ANN)

@@ -78,9 +78,9 @@ async def start_asking(*prompts: str, in_steps: bool = False) -> tuple[AppTester
 def press_yes(tester: AppTester, task_id: str) -> None:
     """Answer the open question by its id, as channels, the chat page, front ends and MCP clients do."""
     cluster = tester._cluster
-    home, row = cluster.find(task_id)
-    [question] = cluster.owner.queries.open_questions(home, row.task)
-    cluster.driver.apply(cluster.owner.signal, home, row, new_answer("ok", True, question.id))
+    tenant, row = cluster.find(task_id)
+    [question] = cluster.owner.queries.open_questions(tenant, row.task)
+    cluster.driver.apply(cluster.owner.signal, tenant, row, new_answer("ok", True, question.id))
 
 
 @pytest.mark.parametrize("in_steps", [False, True])

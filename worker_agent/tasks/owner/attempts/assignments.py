@@ -17,7 +17,7 @@ def build_assignment(attempt: OwnerAttempt, context: OwnerContext, now_ms: int) 
     """Return the message that tells an instance to run a new attempt."""
     task = attempt.task
     row = attempt.row
-    generation = attempt.home.generation.number
+    generation = attempt.tenant.generation.number
     message = OwnerMessage(attempt_id=attempt.id)
     sent = message.assignment  # Filled in place, because a copy would duplicate the arguments and the journal.
     sent.task_id = task.id
@@ -26,7 +26,7 @@ def build_assignment(attempt: OwnerAttempt, context: OwnerContext, now_ms: int) 
     sent.user = task.user
     sent.pool = task.pool
     sent.priority = attempt.entry.priority
-    sent.arguments = journal.read_arguments(attempt.home, row)
+    sent.arguments = journal.read_arguments(attempt.tenant, row)
     sent.timeout_s = task.timeout_s
     sent.is_listener = task.is_listener
     sent.submitted_unix_ms = task.submitted_unix_ms
@@ -64,7 +64,7 @@ def _add_history(sent: TaskAssignment, attempt: OwnerAttempt) -> None:
     sent.outputs = task.outputs
     sent.notice.CopyFrom(attempt.full_notice())
     if row.log_bytes <= INLINE_JOURNAL_BYTES:
-        entries = journal.read_log(attempt.home, row, STEPS, after=0)
-        entries += journal.read_log(attempt.home, row, OUTPUTS, after=0)
+        entries = journal.read_log(attempt.tenant, row, STEPS, after=0)
+        entries += journal.read_log(attempt.tenant, row, OUTPUTS, after=0)
         if len(entries) == row.steps + task.outputs:  # Many small entries can still exceed one page.
             sent.journal.extend(entries)

@@ -70,10 +70,10 @@ class Awaits:
 
     def has_ended(self, attempt: OwnerAttempt, task_id: str) -> bool:
         """Return whether an awaited task is known to have ended, which can happen while the handler is suspending."""
-        home = attempt.home
-        if home.is_home_of(task_id):
-            row = self._table.row(home, task_id)
-            return row is None or self._table.current(home, row).task.state in model.FINAL_STATES
+        tenant = attempt.tenant
+        if tenant.is_tenant_of(task_id):
+            row = self._table.row(tenant, task_id)
+            return row is None or self._table.current(tenant, row).task.state in model.FINAL_STATES
         try:
             self._watch_message(attempt, task_id)
         # It may not watch that task. Waking it only later would reveal when another user's task ended.
@@ -92,7 +92,7 @@ class Awaits:
 
     def _send(self, attempt: OwnerAttempt, message: OutboxMessage) -> None:
         """Deliver a `watch` message. It needs no outbox row, because a new owner is asked again."""
-        if model.task_hash(message.watch) == attempt.home.hash:
+        if model.task_hash(message.watch) == attempt.tenant.hash:
             self.on_watched(attempt, message.watch, self._inbox.apply(message))
         else:
             self._context.jobs.append(Watch(attempt, message))
@@ -105,5 +105,5 @@ def schedule_recheck(attempt: OwnerAttempt, now_s: float) -> None:
 
 
 def _note_end(attempt: OwnerAttempt, task_id: str) -> None:
-    if not attempt.home.is_home_of(task_id):  # For those, `has_ended` reads the row.
+    if not attempt.tenant.is_tenant_of(task_id):  # For those, `has_ended` reads the row.
         attempt.ended_ids.add(task_id)

@@ -16,9 +16,9 @@ from coordinator.features.tasks.waits import WAIT_S_MAX
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.residents import Residents
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.live import LiveTask, awaited_ids
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
 
 EXAMINED_MAX = 100
 """The most tasks that `turns_behind` examines: the throttled task, and those that are blocked with it."""
@@ -51,28 +51,28 @@ class Budgets:
 
     def turns_behind(self, throttled: LiveTask) -> list[str]:
         """Return the ids of the turns that cannot go on before a throttled task does."""
-        home = throttled.home
+        tenant = throttled.tenant
         turn_ids: dict[str, None] = {}
         for task_id in islice(self._held_ids(throttled), EXAMINED_MAX):
-            row = self._table.row(home, task_id)
-            turn = self._turn_above(home, row) if row else None
+            row = self._table.row(tenant, task_id)
+            turn = self._turn_above(tenant, row) if row else None
             if turn:
                 turn_ids[turn.task.id] = None
         return list(turn_ids)
 
     def _held_ids(self, throttled: LiveTask) -> Iterator[str]:
         yield throttled.id
-        resident = self._residents.find(throttled.home, throttled.name) if throttled.is_resident else None
+        resident = self._residents.find(throttled.tenant, throttled.name) if throttled.is_resident else None
         if resident:
             yield from (each.id for each in resident.turns if each.phase is Phase.WAKING)
         yield from (each.id for each in self._context.dispatcher.pool(throttled.pool).throttled_with(throttled))
 
-    def _turn_above(self, home: Home, row: TaskRow) -> TaskRow | None:
+    def _turn_above(self, tenant: Tenant, row: TaskRow) -> TaskRow | None:
         """Return the task itself if it is a turn, or else the turn that awaits it, directly or through other tasks."""
         for _ in range(DEPTH_MAX):
             if self.is_awaited_by_user(row.task):
                 return row
-            caller = self._table.row(home, row.task.caller_id) if row.task.caller_id else None
+            caller = self._table.row(tenant, row.task.caller_id) if row.task.caller_id else None
             if caller is None:
                 return None
             awaited = awaited_ids(caller.task, self._table.entries.get(caller.task.id))

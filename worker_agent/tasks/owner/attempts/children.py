@@ -63,11 +63,13 @@ class Children:
         if attempt.row.log_bytes > settings.history_bytes_max:
             raise history_error(settings.history_bytes_max)
         self.submit(attempt, job.child, on_reply=partial(attempt.reply, job.number))
-        self._table.save(attempt.home, attempt.row)
+        self._table.save(attempt.tenant, attempt.row)
 
     def submit(self, attempt: OwnerAttempt, child: ChildRequest, on_reply: OnReply | None = None) -> None:
         """Link a validated child to its parent, and send it to its owner. The caller must store the attempt's row."""
         relation = Relation.DETACHED if child.is_detached else Relation.CHILD
-        key = relatives.add(attempt.home, attempt.row, Relative(child.submission.id, relation))
+        key = relatives.add(attempt.tenant, attempt.row, Relative(child.submission.id, relation))
         attempt.row.log_bytes += len(key)
-        self._outbox.post(attempt.home, OutboxMessage(submission=child.submission, sender_id=attempt.task.id), on_reply)
+        self._outbox.post(
+            attempt.tenant, OutboxMessage(submission=child.submission, sender_id=attempt.task.id), on_reply
+        )

@@ -24,8 +24,8 @@ from worker_agent.tasks.owner.attempts.permissions import Permissions, is_own_ke
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.queueing.messages import Messages
 from worker_agent.tasks.owner.schedules import Schedules
-from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.live import OwnerAttempt
+from worker_agent.tasks.owner.store.tenants import Tenants
 
 DELAYED_CHILDREN_MAX = 10_000
 """The limit on the children in one commit."""
@@ -38,14 +38,14 @@ class Commits:
         self,
         context: OwnerContext,
         *,
-        homes: Homes,
+        tenants: Tenants,
         schedules: Schedules,
         messages: Messages,
         children: Children,
         permissions: Permissions,
     ) -> None:
         self._context = context
-        self._homes = homes
+        self._tenants = tenants
         self._schedules = schedules
         self._messages = messages
         self._children = children
@@ -61,15 +61,15 @@ class Commits:
             return True
         children = self._checked_children(attempt, changes) if changes.children else []
         if changes.mutations or changes.schedules:
-            verdict = attempt.home.evaluate_request(self._state_write(attempt, changes))
+            verdict = attempt.tenant.evaluate_request(self._state_write(attempt, changes))
             if isinstance(verdict, Refuse):
                 self._note_refusal(attempt, verdict)
                 raise verdict.error
             if not isinstance(verdict, Accept):
                 return False
-            attempt.home.apply(verdict)
+            attempt.tenant.apply(verdict)
         for name in changes.schedules:
-            self._schedules.touch(attempt.home, name)
+            self._schedules.touch(attempt.tenant, name)
         for child in children:
             self._children.submit(attempt, child)
         if changes.taken:
@@ -82,14 +82,14 @@ class Commits:
         Return False if it must wait for the user's pending writes. Otherwise add a step to `write` that records whether
         it was accepted.
         """
-        home = attempt.home
+        tenant = attempt.tenant
         transaction = write.transaction
         read_sets.check_size(transaction)
         if not all(map(is_own_key, [*transaction.versions, *transaction.logs])):
             raise Forbidden("a task may read only its user's state")
-        if read_sets.is_touched(transaction, home.shard.state.overlay.of(home.user)):
+        if read_sets.is_touched(transaction, tenant.shard.state.overlay.of(tenant.user)):
             return False
-        if not home.read(partial(read_sets.is_current, transaction, home.user)):
+        if not tenant.read(partial(read_sets.is_current, transaction, tenant.user)):
             write.steps.append(transaction.refused_step)
             return True
         if not self.commit(attempt, transaction.changes):
@@ -106,7 +106,7 @@ class Commits:
         context = self._context
         now_ms = context.clock.wall_ms()
         children = [self._permissions.complete_child(attempt, each) for each in changes.children]
-        self._homes.check_bytes(attempt.home, admission.AWAITED_SIGNAL_SHARES)
+        self._tenants.check_bytes(attempt.tenant, admission.AWAITED_SIGNAL_SHARES)
         for child in children:
             if attempt.instance.is_stateless:  # An unknown name could be defined with cross_user=True later.
                 model.find_definition(context.catalog, child.submission.name)
@@ -121,7 +121,7 @@ class Commits:
         for mutation in changes.mutations:
             if not is_own_key(mutation.key):
                 raise Forbidden("a task may change only its user's state")
-        request = WriteRequest(user=attempt.home.user, mutations=changes.mutations, include_hidden=True)
+        request = WriteRequest(user=attempt.tenant.user, mutations=changes.mutations, include_hidden=True)
         for name, value in changes.schedules.items():
             request.mutations.append(self._schedule_mutation(attempt, name, value))
         return request
@@ -148,4 +148,4 @@ class Commits:
         """
         if isinstance(verdict.error, Refused):
             refusals = self._context.refusals
-            refusals.add(attempt.heard_at_s, attempt.home.user, attempt.task.name, is_full=verdict.is_full)
+            refusals.add(attempt.heard_at_s, attempt.tenant.user, attempt.task.name, is_full=verdict.is_full)

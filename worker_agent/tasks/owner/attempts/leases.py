@@ -19,16 +19,16 @@ from worker_agent.tasks.owner.attempts.assignments import build_assignment
 from worker_agent.tasks.owner.attempts.awaits import Awaits
 from worker_agent.tasks.owner.attempts.budgets import Budgets
 from worker_agent.tasks.owner.context import OwnerContext
-from worker_agent.tasks.owner.followers import Followers
 from worker_agent.tasks.owner.operations.control import Control
 from worker_agent.tasks.owner.operations.notices import ChannelNotices
 from worker_agent.tasks.owner.queueing.lines import SEARCHED_MAX
 from worker_agent.tasks.owner.queueing.placement import Placement
 from worker_agent.tasks.owner.reading.reasons import RELATIVES_DEPTH_MAX
 from worker_agent.tasks.owner.residents import Residents, adjust_retry
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
+from worker_agent.tasks.owner.subscribers import Subscribers
 
 
 class Leases:
@@ -40,7 +40,7 @@ class Leases:
         *,
         table: TaskTable,
         placement: Placement,
-        followers: Followers,
+        subscribers: Subscribers,
         residents: Residents,
         awaits: Awaits,
         notices: ChannelNotices,
@@ -51,7 +51,7 @@ class Leases:
         self._dispatcher = context.dispatcher
         self._table = table
         self._placement = placement
-        self._followers = followers
+        self._subscribers = subscribers
         self._residents = residents
         self._awaits = awaits
         self._notices = notices
@@ -87,12 +87,12 @@ class Leases:
         attempt.is_additional = is_additional
         attempt.offer = offer
         offer.add_unsent(attempt)
-        self._table.store(entry.home, row)
+        self._table.store(entry.tenant, row)
         message = build_assignment(attempt, self._context, now_ms)
         message.assignment.is_additional = is_additional
-        if entry.home in self._residents.by_home:
+        if entry.tenant in self._residents.by_tenant:
             self._residents.complete_assignment(entry, message.assignment)
-        entry.home.later(self._assign, attempt, message, instance.heard_sent_s)
+        entry.tenant.later(self._assign, attempt, message, instance.heard_sent_s)
 
     def _assign(self, attempt: OwnerAttempt, message: OwnerMessage, claimed_s: float) -> None:
         """Send the assignment of a durable attempt, or undo the attempt if its instance no longer takes tasks.
@@ -154,7 +154,7 @@ class Leases:
     def renew_grant(self, attempt: OwnerAttempt) -> None:
         """Send the instance a new signed grant, which authorizes its blob, quota and cache requests for this task."""
         attempt.granted_at_s = self._clock.monotonic()
-        grant = self._context.grants.issue(attempt.task, attempt.home.generation.number, attempt.instance.id)
+        grant = self._context.grants.issue(attempt.task, attempt.tenant.generation.number, attempt.instance.id)
         attempt.notify(AttemptNotice(grant=grant))
 
     # Ending
@@ -183,7 +183,7 @@ class Leases:
             entry.run = None
         if task.cancel_requested:
             lifecycle.finish(row, lifecycle.CANCELLED, self._clock.wall_ms(), error=lifecycle.CANCEL_REASON)
-        self._placement.place(entry.home, row)
+        self._placement.place(entry.tenant, row)
         if entry.phase is Phase.READY:
             self._dispatcher.pool(entry.pool).ready.move_to_front(entry)
 
@@ -215,7 +215,7 @@ class Leases:
             if attempt.report.resident.state == "idle":  # It returns to a shared process, so the crash must count.
                 result.ClearField("crash_group")
         elif result.resident:
-            result = self._residents.check_wait(entry.home, result, task.attempts[-1].app_version)
+            result = self._residents.check_wait(entry.tenant, result, task.attempts[-1].app_version)
         elif result.budget_renews_unix_ms and self._budgets.is_awaited_by_user(task):
             result = self._budgets.result_for(task, result.budget_renews_unix_ms)
         lifecycle.end_attempt(
@@ -234,17 +234,17 @@ class Leases:
         if task.state == lifecycle.WAITING:
             self._requeue(attempt, result)
         else:
-            self._placement.place(entry.home, row)
+            self._placement.place(entry.tenant, row)
         attempt.pool.after_end(attempt, result)
         if result.budget_renews_unix_ms:
             for turn_id in self._budgets.turns_behind(entry):
-                self._end_over_budget(entry.home, turn_id, result.budget_renews_unix_ms)
+                self._end_over_budget(entry.tenant, turn_id, result.budget_renews_unix_ms)
         if is_resident:
             self._residents.restart_if_awaited(entry)
 
-    def _end_over_budget(self, home: Home, turn_id: str, renews_unix_ms: int) -> None:
+    def _end_over_budget(self, tenant: Tenant, turn_id: str, renews_unix_ms: int) -> None:
         """End a turn that waits for a task which is over budget, and cancel its children as a Stop would."""
-        row = self._table.row(home, turn_id)
+        row = self._table.row(tenant, turn_id)
         if row is None:
             return
         result = self._budgets.result_for(row.task, renews_unix_ms)
@@ -254,8 +254,8 @@ class Leases:
         elif row.task.state == lifecycle.WAITING:
             row.task.error_code = result.error_code
             lifecycle.finish(row, lifecycle.FAILED, self._clock.wall_ms(), error=result.error)
-            self._placement.place(home, row)
-        self._control.cancel(home, row, is_descendant=True)
+            self._placement.place(tenant, row)
+        self._control.cancel(tenant, row, is_descendant=True)
 
     def _requeue(self, attempt: OwnerAttempt, result: AttemptResult) -> None:
         task = attempt.task
@@ -264,8 +264,8 @@ class Leases:
         lets_next_run = result.steps_aside or result.wait.is_committed or task.pauses
         if lets_next_run:
             self._placement.leave_line(attempt.entry, task.outputs)
-        self._followers.notify(attempt.home, task.id)
-        self._placement.place(attempt.home, attempt.row)
+        self._subscribers.notify(attempt.tenant, task.id)
+        self._placement.place(attempt.tenant, attempt.row)
         if task.state == lifecycle.WAITING and (task.outage_unix_ms or task.pauses):
             self.tell_of_obstacle(attempt)
 
@@ -274,7 +274,7 @@ class Leases:
 
         Those are its own task, that task's ancestors, and the serial tasks that are queued behind any of them.
         """
-        home = attempt.home
+        tenant = attempt.tenant
         since_ms = attempt.task.outage_unix_ms or self._clock.wall_ms()
         task = attempt.task
         for _ in range(1 + RELATIVES_DEPTH_MAX):
@@ -282,9 +282,9 @@ class Leases:
             line = entry.line if entry else None
             blocked_ids = [each.id for each in islice(line.tasks, SEARCHED_MAX)] if line else [task.id]
             for task_id in blocked_ids:
-                self._followers.notify(home, task_id)
-                self._notices.check_later(home, task_id, blocker=task, since_ms=since_ms)
-            caller = self._table.row(home, task.caller_id) if task.caller_id else None
+                self._subscribers.notify(tenant, task_id)
+                self._notices.check_later(tenant, task_id, blocker=task, since_ms=since_ms)
+            caller = self._table.row(tenant, task.caller_id) if task.caller_id else None
             if caller is None:
                 return
             task = caller.task

@@ -10,8 +10,8 @@ from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX
 from worker_agent.tasks.owner import admission
-from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.live import OwnerAttempt
+from worker_agent.tasks.owner.store.tenants import Tenants
 
 WRITE_BYTES_MAX = 13 << 20
 """The size limit of one write by an attempt. It must fit, with other data, into a replication message of 16 MiB."""
@@ -33,8 +33,8 @@ _OUTPUT_INDEX_MAX = (1 << 30) - 1
 class WriteLimits:
     """Checks the writes of one shard's attempts. `history_bytes_max` is the setting of that name."""
 
-    def __init__(self, homes: Homes, history_bytes_max: int) -> None:
-        self._homes = homes
+    def __init__(self, tenants: Tenants, history_bytes_max: int) -> None:
+        self._tenants = tenants
         self._bytes_max = history_bytes_max
 
     def check(self, attempt: OwnerAttempt, write: AttemptWrite, size_bytes: int) -> None:
@@ -64,7 +64,7 @@ class WriteLimits:
         if result.ByteSize() > 2 * ROW_INLINE_BYTES_MAX:
             raise PayloadTooLarge(f"the result has {result.ByteSize()} bytes; upload it and send the reference")
         if result.wait.ByteSize() > FULL_WAIT_BYTES:
-            self._homes.check_bytes(attempt.home, admission.CHILD_SHARES)
+            self._tenants.check_bytes(attempt.tenant, admission.CHILD_SHARES)
 
     def _check_growth(self, attempt: OwnerAttempt, write: AttemptWrite, size_bytes: int) -> None:
         journal_bytes = attempt.row.log_bytes + attempt.unsaved.size_bytes
@@ -78,7 +78,7 @@ class WriteLimits:
         grown_bytes = journal_bytes + size_bytes
         if grown_bytes > self._bytes_max and grown_bytes - write.changes.ByteSize() > self._bytes_max:
             raise history_error(self._bytes_max)
-        if attempt.home.live_bytes + attempt.home.totals.bytes > USER_BUDGETS * self._bytes_max:
+        if attempt.tenant.live_bytes + attempt.tenant.totals.bytes > USER_BUDGETS * self._bytes_max:
             raise PayloadTooLarge(
                 f"the journals of its user's unfinished tasks and dead letters exceed {USER_BUDGETS} times "
                 "tasks.history_bytes_max; cancel some tasks or drop dead letters, and then redrive this one"

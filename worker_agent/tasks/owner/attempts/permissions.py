@@ -45,9 +45,9 @@ class Permissions:
             message.only_user = only_user
         task_id = addressee(message)
         key_hash = model.task_hash(task_id)
-        home = attempt.home
-        # The tasks without a user are spread over several homes.
-        may_be_same_user = key_hash == home.hash or (not home.user and key_hash in model.SYSTEM_HOME_AT)
+        tenant = attempt.tenant
+        # The tasks without a user are spread over several tenants.
+        may_be_same_user = key_hash == tenant.hash or (not tenant.user and key_hash in model.SYSTEM_TENANT_AT)
         if only_user is not None and not may_be_same_user:
             raise self._table.not_found(task_id)
         return message

@@ -85,7 +85,7 @@ class Requests:
                 case "scan":
                     _start_scan(attempt, number, request.scan)
                 case "search_threads":
-                    attempt.home.later(self._jobs.append, Search(attempt, number, request.search_threads))
+                    attempt.tenant.later(self._jobs.append, Search(attempt, number, request.search_threads))
                 case "child":
                     self._children.request(attempt, number, request.child)
                 case "signal":
@@ -100,30 +100,30 @@ class Requests:
             attempt.reply(number, AttemptReply(error=encode_error(error)))
 
     def _answer_now(self, attempt: OwnerAttempt, request: AttemptRequest) -> AttemptReply:
-        home = attempt.home
+        tenant = attempt.tenant
         match request.WhichOneof("kind"):
             case "steps_after":
-                return AttemptReply(entries=journal.read_log(home, attempt.row, STEPS, after=request.steps_after))
+                return AttemptReply(entries=journal.read_log(tenant, attempt.row, STEPS, after=request.steps_after))
             case "outputs_after":
-                return AttemptReply(entries=journal.read_log(home, attempt.row, OUTPUTS, after=request.outputs_after))
+                return AttemptReply(entries=journal.read_log(tenant, attempt.row, OUTPUTS, after=request.outputs_after))
             case "take":
                 return AttemptReply(tasks=self._messages.take(attempt, request.take))
             case "read_thread":
-                return AttemptReply(thread_page=self._threads.read(home, request.read_thread, Scope()))
+                return AttemptReply(thread_page=self._threads.read(tenant, request.read_thread, Scope()))
             case "list_threads":
-                threads = self._threads.list_threads(home, request.list_threads, Scope(), is_for_task=True)
+                threads = self._threads.list_threads(tenant, request.list_threads, Scope(), is_for_task=True)
                 return AttemptReply(thread_list=threads)
             case "read_secret":
-                return AttemptReply(secret=self._secrets.read(home, request.read_secret))
+                return AttemptReply(secret=self._secrets.read(tenant, request.read_secret))
             case "read_connection":
-                return AttemptReply(connection=self._connections.read(home, request.read_connection))
+                return AttemptReply(connection=self._connections.read(tenant, request.read_connection))
             case "write_connection":
-                self._connections.write(home, request.write_connection)
+                self._connections.write(tenant, request.write_connection)
                 return AttemptReply()
             case "reads_browser_profile":
-                return AttemptReply(browser_profile=browser_profiles.read(self._secrets, home))
+                return AttemptReply(browser_profile=browser_profiles.read(self._secrets, tenant))
             case "write_browser_profile":
-                browser_profiles.write(self._secrets, home, request.write_browser_profile)
+                browser_profiles.write(self._secrets, tenant, request.write_browser_profile)
                 return AttemptReply()
             case "checks_room":
                 self._check_room(attempt)
@@ -138,10 +138,10 @@ class Requests:
         message = self._permissions.sign(
             attempt, OutboxMessage(signal=SignalTaskRequest(id=sent.id, signal=sent.signal))
         )
-        self._outbox.post(attempt.home, message, on_reply=partial(attempt.reply, number))
+        self._outbox.post(attempt.tenant, message, on_reply=partial(attempt.reply, number))
 
     def _check_room(self, attempt: OwnerAttempt) -> None:
-        user = attempt.home.user
+        user = attempt.tenant.user
         name = attempt.task.name
         if name in self._refusals.of(attempt.heard_at_s, user):
             raise Refused(
@@ -157,19 +157,19 @@ def _check_backlog(attempt: OwnerAttempt) -> None:
 
 
 def _start_read(attempt: OwnerAttempt, number: int, query: ReadRequest) -> None:
-    query.user = attempt.home.user
+    query.user = attempt.tenant.user
     query.include_hidden = True  # For the files of a workspace.
     writes.check_read(query)
     if not all(map(is_own_key, query.keys)):
         raise Forbidden("a task may read only its user's state")
-    attempt.home.later(_read_state, attempt, number, query)
+    attempt.tenant.later(_read_state, attempt, number, query)
 
 
 def _start_scan(attempt: OwnerAttempt, number: int, query: ScanRequest) -> None:
-    query.user = attempt.home.user
+    query.user = attempt.tenant.user
     query.include_hidden = query.prefix == SCHEDULE_PREFIX
     writes.check_scan(query)
-    attempt.home.later(_read_state, attempt, number, query)
+    attempt.tenant.later(_read_state, attempt, number, query)
 
 
 def _read_state(attempt: OwnerAttempt, number: int, query: ReadRequest | ScanRequest) -> None:
@@ -178,9 +178,9 @@ def _read_state(attempt: OwnerAttempt, number: int, query: ReadRequest | ScanReq
     try:
         _check_backlog(attempt)
         if isinstance(query, ReadRequest):
-            message.reply.read.CopyFrom(attempt.home.read(partial(writes.read, query)))
+            message.reply.read.CopyFrom(attempt.tenant.read(partial(writes.read, query)))
         else:
-            message.reply.scan.CopyFrom(attempt.home.read(partial(writes.scan, query)))
+            message.reply.scan.CopyFrom(attempt.tenant.read(partial(writes.scan, query)))
     except CoordinatorError as error:
         message.reply.error.CopyFrom(encode_error(error))
     if attempt.is_current:

@@ -19,11 +19,11 @@ from worker_agent.tasks.owner.operations.notices import ChannelNotices
 from worker_agent.tasks.owner.queueing.lines import Lines
 from worker_agent.tasks.owner.queueing.messages import Messages
 from worker_agent.tasks.owner.queueing.placement import Placement
-from worker_agent.tasks.owner.store.home import Home
-from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.sequences import Sequences
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
+from worker_agent.tasks.owner.store.tenants import Tenants
 from worker_agent.tasks.owner.threads.rewinds import Rewinds, check_rewind
 from worker_agent.tasks.owner.threads.rows import read_head
 from worker_agent.tasks.owner.threads.turns import Turns, check_post
@@ -37,7 +37,7 @@ class Acceptance:
         self,
         context: OwnerContext,
         *,
-        homes: Homes,
+        tenants: Tenants,
         table: TaskTable,
         sequences: Sequences,
         lines: Lines,
@@ -51,7 +51,7 @@ class Acceptance:
         notices: ChannelNotices,
     ) -> None:
         self._context = context
-        self._homes = homes
+        self._tenants = tenants
         self._table = table
         self._sequences = sequences
         self._lines = lines
@@ -80,30 +80,30 @@ class Acceptance:
             Refused: It is new, and not `is_in_order`. Or its thread cannot be rewound as it asks.
         """
         context = self._context
-        home = self._homes.get(model.home_of(submission))
+        tenant = self._tenants.get(model.tenant_of(submission))
         now_ms = now_ms or context.clock.wall_ms()
-        if submission.HasField("generation") and submission.generation < home.generation.number:
-            raise UserErased.of(home.user)
-        if home.generation.is_erasing:
-            raise being_erased(home.user)
+        if submission.HasField("generation") and submission.generation < tenant.generation.number:
+            raise UserErased.of(tenant.user)
+        if tenant.generation.is_erasing:
+            raise being_erased(tenant.user)
         row = admission.admit(submission, catalog=context.catalog, settings=context.settings, now_ms=now_ms)
         if submission.is_check:
             return True
-        if self._table.row(home, submission.id):
+        if self._table.row(tenant, submission.id):
             return False
-        if home.is_suspended and row.traits.is_refused_while_suspended:
-            raise UserSuspended(f"user {home.user[:100]!r} is suspended; an operator can resume them")
-        answered_turn = self._codes.answer(home, submission) if submission.thread else ""
+        if tenant.is_suspended and row.traits.is_refused_while_suspended:
+            raise UserSuspended(f"user {tenant.user[:100]!r} is suspended; an operator can resume them")
+        answered_turn = self._codes.answer(tenant, submission) if submission.thread else ""
         if answered_turn:
             submission.id = answered_turn
             return False
-        control = self._control_messages.find(home, submission) if submission.thread else None
+        control = self._control_messages.find(tenant, submission) if submission.thread else None
         if control and is_in_order:
-            self._accept_control(home, row, submission, control=control, now_ms=now_ms)
+            self._accept_control(tenant, row, submission, control=control, now_ms=now_ms)
             return True
 
         task = row.task
-        entry = LiveTask(task, home, self._table.source)
+        entry = LiveTask(task, tenant, self._table.source)
         caller = self._table.entries.get(task.caller_id)
         if task.has_deadline and caller and caller.attempt:
             entry.continues = deadlines.continue_run(caller)
@@ -116,11 +116,11 @@ class Acceptance:
         if not is_in_order:  # Last, so that a repeat still succeeds and an invalid one gets its own error.
             raise Refused(RefusalReason.PRECONDITION, "the submission that it follows was not accepted with it")
         if task.thread:
-            self._prepare_thread(home, submission)
+            self._prepare_thread(tenant, submission)
 
         task.sequence = self._sequences.next(now_ms)
         if task.thread:
-            self._turns.begin(home, row, submission.message, replaces=submission.rewind.position)
+            self._turns.begin(tenant, row, submission.message, replaces=submission.rewind.position)
         self._placement.add(entry, row)
         if interrupts:
             self._messages.interrupt(entry, task)
@@ -136,8 +136,8 @@ class Acceptance:
         `instance_pool` is as for `admission.unadmitted_row`.
         """
         context = self._context
-        home = self._homes.get(model.home_of(submission))
-        if self._table.row(home, submission.id):
+        tenant = self._tenants.get(model.tenant_of(submission))
+        if self._table.row(tenant, submission.id):
             return
         now_ms = context.clock.wall_ms()
         row = admission.unadmitted_row(
@@ -145,10 +145,10 @@ class Acceptance:
         )
         lifecycle.finish(row, lifecycle.FAILED, now_ms, error=admission.describe_refusal(refusal))
         row.task.sequence = self._sequences.next(now_ms)
-        self._placement.add(LiveTask(row.task, home, self._table.source), row)
+        self._placement.add(LiveTask(row.task, tenant, self._table.source), row)
 
     def _accept_control(
-        self, home: Home, row: TaskRow, submission: TaskSubmission, *, control: ControlMessage, now_ms: int
+        self, tenant: Tenant, row: TaskRow, submission: TaskSubmission, *, control: ControlMessage, now_ms: int
     ) -> None:
         """Store and answer a message that the owner handles itself, such as a request to stop.
 
@@ -156,23 +156,23 @@ class Acceptance:
         """
         thread = submission.thread
         if not control.turns_to_stop:  # See `is_exempt_from_limits`.
-            self._homes.check_bytes(home, 1)
-            check_post(home, read_head(home, thread), submission)
+            self._tenants.check_bytes(tenant, 1)
+            check_post(tenant, read_head(tenant, thread), submission)
         if submission.HasField("rewind"):
-            check_rewind(home, thread, submission.rewind)
-            self._rewinds.apply(home, thread, submission.rewind)
+            check_rewind(tenant, thread, submission.rewind)
+            self._rewinds.apply(tenant, thread, submission.rewind)
 
         row.task.sequence = self._sequences.next(now_ms)
-        self._turns.begin(home, row, submission.message, control=control.kind)
-        self._control_messages.carry_out(home, row, control, now_ms=now_ms)
-        self._placement.add(LiveTask(row.task, home, self._table.source), row)
+        self._turns.begin(tenant, row, submission.message, control=control.kind)
+        self._control_messages.carry_out(tenant, row, control, now_ms=now_ms)
+        self._placement.add(LiveTask(row.task, tenant, self._table.source), row)
 
-    def is_exempt_from_limits(self, home: Home, submission: TaskSubmission) -> bool:
+    def is_exempt_from_limits(self, tenant: Tenant, submission: TaskSubmission) -> bool:
         """Return whether a submission is a stop message that cancels a turn, and so bypasses the user's limits.
 
         A user must always be able to stop a turn, and can do so only once per turn.
         """
-        control = self._control_messages.find(home, submission)
+        control = self._control_messages.find(tenant, submission)
         return control is not None and bool(control.turns_to_stop)
 
     def describe_new_turn(self, submission: TaskSubmission) -> QueueEntry | None:
@@ -185,10 +185,10 @@ class Acceptance:
         definition = model.find_definition(context.catalog, submission.name)
         if context.dispatcher.pool(definition.pool).admission.is_idle():
             return None
-        home = self._homes.get(model.home_of(submission))
-        if submission.is_check or submission.delay_s > 0 or self._table.row(home, submission.id):
+        tenant = self._tenants.get(model.tenant_of(submission))
+        if submission.is_check or submission.delay_s > 0 or self._table.row(tenant, submission.id):
             return None
-        if self._codes.find_approval(home, submission) or self._stops_a_turn(home, submission):
+        if self._codes.find_approval(tenant, submission) or self._stops_a_turn(tenant, submission):
             return None
         # Under overload most turns get no further, so this builds no more of the task than its queue needs.
         priority = admission.priority_of(submission, model.declared_priority(context.catalog, submission.name))
@@ -201,40 +201,40 @@ class Acceptance:
         entry.mark_admitted()
         return entry
 
-    def _stops_a_turn(self, home: Home, submission: TaskSubmission) -> bool:
+    def _stops_a_turn(self, tenant: Tenant, submission: TaskSubmission) -> bool:
         """Return whether a message stops or interrupts a turn that no earlier message has stopped or interrupted."""
         context = self._context
-        control = self._control_messages.find(home, submission)
+        control = self._control_messages.find(tenant, submission)
         if control:  # One that stops nothing is still stored, and can be repeated without end.
             return bool(control.turns_to_stop)
-        if home not in self._lines.by_home or not admission.interrupts(submission, context.catalog):
+        if tenant not in self._lines.by_tenant or not admission.interrupts(submission, context.catalog):
             return False
         now_ms = context.clock.wall_ms()
         row = admission.admit(submission, catalog=context.catalog, settings=context.settings, now_ms=now_ms)
-        line = self._lines.find(LiveTask(row.task, home, self._table.source), row)
+        line = self._lines.find(LiveTask(row.task, tenant, self._table.source), row)
         return line is not None and len(line.tasks) == 1
 
-    def _prepare_thread(self, home: Home, submission: TaskSubmission) -> None:
+    def _prepare_thread(self, tenant: Tenant, submission: TaskSubmission) -> None:
         """Make the last checks of a turn. Then keep its attachments, and stop the turns that its message overrides."""
         thread = submission.thread
         is_rewind = submission.HasField("rewind")
-        head = read_head(home, thread)
-        attachments = check_post(home, head, submission)
+        head = read_head(tenant, thread)
+        attachments = check_post(tenant, head, submission)
         if is_rewind:
-            check_rewind(home, thread, submission.rewind)
+            check_rewind(tenant, thread, submission.rewind)
 
         if attachments:
-            home.apply(attachments)
+            tenant.apply(attachments)
         if is_rewind:
-            self._rewinds.apply(home, thread, submission.rewind)
-            head = read_head(home, thread)
+            self._rewinds.apply(tenant, thread, submission.rewind)
+            head = read_head(tenant, thread)
         if head and head.turns:
-            self._withdrawals.before_message(home, head, submission.message.unix_ms)
+            self._withdrawals.before_message(tenant, head, submission.message.unix_ms)
 
     def _check_room(self, entry: LiveTask, row: TaskRow, *, is_delayed: bool, interrupts: bool) -> None:
         """Raise if a new task's user, queue or pipeline is full, or if it would miss its deadline."""
         task = row.task
-        self._homes.check_bytes(entry.home, admission.CHILD_SHARES if task.caller_id else 1)
+        self._tenants.check_bytes(entry.tenant, admission.CHILD_SHARES if task.caller_id else 1)
         buffer = 0
         if entry.stage and not is_delayed:
             buffer = task.pipeline.definition.stages[0].buffer or model.DEFAULT_STAGE_BUFFER

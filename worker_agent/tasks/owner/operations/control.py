@@ -21,9 +21,9 @@ from worker_agent.tasks.owner.queueing.placement import Placement
 from worker_agent.tasks.owner.residents import Residents
 from worker_agent.tasks.owner.retention import Retention
 from worker_agent.tasks.owner.schedules import Schedules
-from worker_agent.tasks.owner.store.home import Home
-from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
+from worker_agent.tasks.owner.store.tenants import Tenants
 from worker_agent.tasks.owner.threads.answers import Answers
 from worker_agent.tasks.owner.threads.rows import is_withdrawn, open_approval
 from worker_agent.tasks.owner.threads.turns import Turns
@@ -38,7 +38,7 @@ class Control:
         self,
         context: OwnerContext,
         *,
-        homes: Homes,
+        tenants: Tenants,
         table: TaskTable,
         placement: Placement,
         propagation: Propagation,
@@ -50,7 +50,7 @@ class Control:
     ) -> None:
         self._context = context
         self._clock = context.clock
-        self._homes = homes
+        self._tenants = tenants
         self._table = table
         self._placement = placement
         self._propagation = propagation
@@ -60,14 +60,14 @@ class Control:
         self._residents = residents
         self._retention = retention
 
-    def signal(self, home: Home, row: TaskRow, signal: TaskSignal) -> None:
+    def signal(self, tenant: Tenant, row: TaskRow, signal: TaskSignal) -> None:
         """Store a signal, and notify or wake its task.
 
         Raises TaskFinished, Forbidden, QueueFull, Refused or InvalidRequest.
         """
-        row = self._table.current(home, row)
+        row = self._table.current(tenant, row)
         if row.task.state == lifecycle.TAKEN:  # Its taker's handler is the one that can wait for it.
-            row = self._table.row(home, row.task.taker_id) or row
+            row = self._table.row(tenant, row.task.taker_id) or row
         task = row.task
         is_repeat = signal.id in row.signal_ids or any(each.id == signal.id for each in task.signals)
         if is_repeat:
@@ -75,7 +75,7 @@ class Control:
         if task.state in model.FINAL_STATES:
             state = model.state_name(task.state)
             raise TaskFinished(f"task {task.id} has already ended as {state}, so it cannot take signal {signal.name!r}")
-        if task.cancel_requested and is_withdrawn(home, task):
+        if task.cancel_requested and is_withdrawn(tenant, task):
             raise TaskFinished(
                 f"a later message has cancelled task {task.id}, so it cannot take signal {signal.name!r}"
             )
@@ -91,14 +91,14 @@ class Control:
         consumed_ids = attempt.unsaved.consumed if attempt else []
         pending = [each for each in task.signals if each.id not in consumed_ids]
         check_room(task.id, pending, signal, wait)
-        self._homes.check_bytes(home, admission.AWAITED_SIGNAL_SHARES if ends_wait else 1)
+        self._tenants.check_bytes(tenant, admission.AWAITED_SIGNAL_SHARES if ends_wait else 1)
         question = None
         if signal.answers:
-            question = questions.check_answer(task, signal, open_approval(home, task, signal.name))
+            question = questions.check_answer(task, signal, open_approval(tenant, task, signal.name))
         questions.check_fit(task, signal)
 
         if task.thread:
-            self._answers.on_signal(home, task, signal)
+            self._answers.on_signal(tenant, task, signal)
         stored = _add_signal(task, signal, self._clock.wall_ms())
         if question:
             # Its wait may have ended without the owner's knowledge, and the next wait must not take this answer.
@@ -106,48 +106,48 @@ class Control:
             task.questions.remove(question)  # It gets no second answer, even once the handler has consumed this one.
         if attempt:
             attempt.notify(AttemptNotice(signals=[stored]))
-            self._table.save(home, row)
+            self._table.save(tenant, row)
         elif ends_wait:
-            self._placement.wake(home, row)
+            self._placement.wake(tenant, row)
         else:
-            self._table.save(home, row)
+            self._table.save(tenant, row)
 
-    def cancel(self, home: Home, row: TaskRow, *, is_descendant: bool = False) -> None:
+    def cancel(self, tenant: Tenant, row: TaskRow, *, is_descendant: bool = False) -> None:
         """Cancel a task and its descendants. If the task has ended, do nothing unless `is_descendant` is set."""
-        row = self._table.current(home, row)
+        row = self._table.current(tenant, row)
         task = row.task
         has_ended = task.state in model.FINAL_STATES
         if has_ended and not is_descendant:
             return
         # The children of a finished descendant, and of an item's earlier stages, may still run.
-        for stage in self._table.stages_until(home, row):
+        for stage in self._table.stages_until(tenant, row):
             if stage.has_relatives and not stage.cancels_children:
                 stage.cancels_children = True
-                self._propagation.start(home, stage)
-                self._table.save(home, stage)
+                self._propagation.start(tenant, stage)
+                self._table.save(tenant, stage)
         if has_ended or task.cancel_requested:
             return
 
         task.cancel_requested = True
         if task.state == lifecycle.WAITING:
             lifecycle.finish(row, lifecycle.CANCELLED, self._clock.wall_ms(), error=lifecycle.CANCEL_REASON)
-            self._placement.place(home, row)
+            self._placement.place(tenant, row)
             return
         # A running task ends with its attempt, and a taken one with its taker or when that gives it back.
-        self._table.save(home, row)
+        self._table.save(tenant, row)
         attempt = self._table.attempt_of(task.id)
         if attempt:
             attempt.notify(AttemptNotice(is_cancelled=True))
 
-    def add_watcher(self, home: Home, row: TaskRow, watcher_id: str) -> None:
+    def add_watcher(self, tenant: Tenant, row: TaskRow, watcher_id: str) -> None:
         """Register a task to be woken when the task in `row` ends. Watchers beyond `WATCHERS_MAX` rely on polling."""
-        # A caller in the same home is always woken, which saves this write for the most common wait.
-        is_implied = watcher_id == row.task.caller_id and model.task_hash(watcher_id) == home.hash
+        # A caller in the same tenant is always woken, which saves this write for the most common wait.
+        is_implied = watcher_id == row.task.caller_id and model.task_hash(watcher_id) == tenant.hash
         if not is_implied and watcher_id not in row.watchers and len(row.watchers) < WATCHERS_MAX:
             row.watchers.append(watcher_id)
-            self._table.save(home, row)
+            self._table.save(tenant, row)
 
-    def redrive(self, home: Home, row: TaskRow) -> None:
+    def redrive(self, tenant: Tenant, row: TaskRow) -> None:
         """Queue a dead letter or an expired task again.
 
         Raises:
@@ -161,21 +161,21 @@ class Control:
                 f"drop it with `clusterctl queues drop {task.id}`",
             )
         if task.resident_memory_mb:  # A newer task may be running it.
-            self._retention.delete(home, row)
-            self._residents.restart(home, task.name)
+            self._retention.delete(tenant, row)
+            self._residents.restart(tenant, task.name)
             return
         admitted = self._admit_again(row) if row.HasField("unadmitted") else None
         if task.schedule:
-            self._schedules.claim_redrive(home, task)
+            self._schedules.claim_redrive(tenant, task)
         if admitted:  # Only now can nothing refuse the redrive.
             row.CopyFrom(admitted)
             task = row.task
         lifecycle.redrive(task, self._clock.wall_ms())
         if task.thread:
-            self._turns.reopen(home, task)
+            self._turns.reopen(tenant, task)
         row.cancels_children = False
         row.ClearField("told_until")
-        self._placement.place(home, row)
+        self._placement.place(tenant, row)
 
     def _admit_again(self, row: TaskRow) -> TaskRow:
         try:
@@ -187,13 +187,13 @@ class Control:
                 f"accepts it, or drop it with `clusterctl queues drop {row.task.id}`",
             ) from None
 
-    def keep_replies(self, home: Home, row: TaskRow) -> None:
+    def keep_replies(self, tenant: Tenant, row: TaskRow) -> None:
         """Resume a task that a changed model call has paused, answering the changed calls with the recorded replies.
 
         Raises:
             Refused: The task is not paused, or not in a way that a recorded reply can resolve.
         """
-        row = self._table.current(home, row)
+        row = self._table.current(tenant, row)
         task = row.task
         is_paused = task.pauses > 0 and task.state not in model.FINAL_STATES
         if not is_paused and task.accepted_differences:
@@ -213,14 +213,14 @@ class Control:
         lifecycle.accept_difference(task, task.difference.id, app_version=paused_version)
         attempt = self._table.attempt_of(task.id)
         if attempt:
-            self._table.save(home, row)
+            self._table.save(tenant, row)
             attempt.ask_to_yield()  # It began without this, and may wait for minutes before it pauses again.
         elif task.HasField("wait"):
-            self._placement.wake(home, row)
+            self._placement.wake(tenant, row)
         else:
-            self._table.save(home, row)
+            self._table.save(tenant, row)
 
-    def keep_replies_ahead(self, home: Home, row: TaskRow, difference_id: str) -> bool:
+    def keep_replies_ahead(self, tenant: Tenant, row: TaskRow, difference_id: str) -> bool:
         """Let a waiting task reuse its recorded model replies despite a code change that has not paused it yet.
 
         Return False if the replay mismatch `difference_id` cannot concern the task, or is already accepted for it.
@@ -230,7 +230,7 @@ class Control:
         Raises:
             Refused: Its pool does not run exactly one version of the app.
         """
-        row = self._table.current(home, row)
+        row = self._table.current(tenant, row)
         task = row.task
         is_resident = task.resident_memory_mb > 0
         sleeps_with_journal = task.state == lifecycle.WAITING and row.steps > 0 and not is_resident
@@ -251,9 +251,9 @@ class Control:
 
         lifecycle.accept_difference(task, difference_id, app_version=version)
         if task.HasField("wait"):
-            self._placement.wake(home, row)
+            self._placement.wake(tenant, row)
         else:
-            self._table.save(home, row)
+            self._table.save(tenant, row)
         return True
 
 

@@ -15,8 +15,8 @@ from coordinator.api.v1.thread_pb2 import TurnRow
 from coordinator.apps.threads import controls
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.operations.control import Control
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.threads import rows
 
 
@@ -36,18 +36,18 @@ class ControlMessages:
         self._table = table
         self._control = control
 
-    def find(self, home: Home, submission: TaskSubmission) -> ControlMessage | None:
+    def find(self, tenant: Tenant, submission: TaskSubmission) -> ControlMessage | None:
         """Return what to do if a submission is a control message. Change nothing."""
         message = submission.message
         if not controls.may_be_control(message.text, has_attachments=bool(message.attachments)):
             return None
-        head = rows.read_head(home, submission.thread)
+        head = rows.read_head(tenant, submission.thread)
         turns = list(head.turns) if head and not head.is_deleting else []
         if submission.HasField("rewind"):  # That cancels the later turns.
             turns = [each for each in turns if each.position < submission.rewind.position]
-        active = [each for each in turns if not self._is_cancelled(home, each)]
+        active = [each for each in turns if not self._is_cancelled(tenant, each)]
         positions = [position for turn in active for position in turn.approvals.values()]
-        approvals = rows.read_events(home, submission.thread, positions)
+        approvals = rows.read_events(tenant, submission.thread, positions)
         if message.unix_ms:  # A channel has held it back, and it cannot be about a later question.
             approvals = [each for each in approvals if each.unix_ms <= message.unix_ms]
 
@@ -59,16 +59,16 @@ class ControlMessages:
         reply = controls.STOPPED if turns else controls.NOTHING_TO_STOP
         return ControlMessage(kind, reply, turns_to_stop=tuple(each.id for each in active))
 
-    def carry_out(self, home: Home, row: TaskRow, message: ControlMessage, *, now_ms: int) -> None:
+    def carry_out(self, tenant: Tenant, row: TaskRow, message: ControlMessage, *, now_ms: int) -> None:
         """Stop the turns, and finish the message's own task, which the caller then stores."""
         for turn_id in reversed(message.turns_to_stop):  # Cancelling the first one first would release the second.
-            turn = self._table.row(home, turn_id)
+            turn = self._table.row(tenant, turn_id)
             if turn:
                 del turn.task.questions[:]  # It may take a moment to stop, and must accept no answer meanwhile.
-                self._control.cancel(home, turn)
+                self._control.cancel(tenant, turn)
         row.task.result = json.dumps(message.reply)
         lifecycle.finish(row, lifecycle.SUCCEEDED, now_ms)
 
-    def _is_cancelled(self, home: Home, turn: TurnRow) -> bool:
-        row = self._table.row(home, turn.id)
+    def _is_cancelled(self, tenant: Tenant, turn: TurnRow) -> bool:
+        row = self._table.row(tenant, turn.id)
         return row is None or row.task.cancel_requested

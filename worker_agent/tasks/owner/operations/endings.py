@@ -17,18 +17,18 @@ from coordinator.common.model.keys import SYSTEM_USER
 from coordinator.features.tasks import model
 from worker_agent.tasks.owner import admission, lifecycle
 from worker_agent.tasks.owner.context import OwnerContext
-from worker_agent.tasks.owner.followers import Followers
 from worker_agent.tasks.owner.operations.propagation import Propagation
 from worker_agent.tasks.owner.outbox import Outbox
 from worker_agent.tasks.owner.queueing.placement import Placement
 from worker_agent.tasks.owner.residents import Residents
 from worker_agent.tasks.owner.retention import Retention
 from worker_agent.tasks.owner.schedules import Schedules
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.sequences import Sequences
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.store.timers import Timers
+from worker_agent.tasks.owner.subscribers import Subscribers
 from worker_agent.tasks.owner.threads.turns import Turns
 
 _log = logging.getLogger(__name__)
@@ -46,7 +46,7 @@ class Endings:
         sequences: Sequences,
         placement: Placement,
         propagation: Propagation,
-        followers: Followers,
+        subscribers: Subscribers,
         outbox: Outbox,
         turns: Turns,
         schedules: Schedules,
@@ -59,55 +59,55 @@ class Endings:
         self._sequences = sequences
         self._placement = placement
         self._propagation = propagation
-        self._followers = followers
+        self._subscribers = subscribers
         self._outbox = outbox
         self._turns = turns
         self._schedules = schedules
         self._residents = residents
         self._retention = retention
 
-    def end(self, home: Home, row: TaskRow, entry: LiveTask | None) -> None:
+    def end(self, tenant: Tenant, row: TaskRow, entry: LiveTask | None) -> None:
         """Store a task that has just reached a final state. `entry` is None unless it is in memory."""
         task = row.task
-        self._context.dispatcher.observer("finished", entry or LiveTask(task, home, self._table.source), task.state)
+        self._context.dispatcher.observer("finished", entry or LiveTask(task, tenant, self._table.source), task.state)
         self._table.remember(row)  # The calls below may look the task up before it is stored.
         if task.thread:
-            self._turns.end(home, row, entry)
+            self._turns.end(tenant, row, entry)
         if entry:
             self._placement.forget(entry, task.outputs)
         if not row.HasField("told_until"):  # Otherwise the timer continues to cancel its children.
-            self._timers.set_for_task(home, row, math.inf)
+            self._timers.set_for_task(tenant, row, math.inf)
         if task.state == lifecycle.FORWARDED:  # The item goes on, so nobody is told of an end.
-            self._forward(home, row)
-            self._followers.notify(home, task.id)
+            self._forward(tenant, row)
+            self._subscribers.notify(tenant, task.id)
             return
 
         # It has carried somebody's message or address, and erasing that person would not reach this copy.
         if SYSTEM_USER.fullmatch(task.user):
-            self._retention.forget_content(home, row)
+            self._retention.forget_content(tenant, row)
         if row.has_relatives:
-            self._propagation.start(home, row)
+            self._propagation.start(tenant, row)
         watcher_ids = list(row.watchers)
         del row.watchers[:]
-        self._table.store(home, row)
-        self._followers.notify(home, task.id)
-        if task.caller_id and model.task_hash(task.caller_id) == home.hash:  # See `Control.add_watcher`.
+        self._table.store(tenant, row)
+        self._subscribers.notify(tenant, task.id)
+        if task.caller_id and model.task_hash(task.caller_id) == tenant.hash:  # See `Control.add_watcher`.
             watcher_ids.append(task.caller_id)
         for watcher_id in watcher_ids:
-            self._wake_watcher(home, row, watcher_id)
+            self._wake_watcher(tenant, row, watcher_id)
         if row.HasField("unadmitted"):  # It has had no attempt that could log its failure.
-            home.later(_log_unadmitted, task)
+            tenant.later(_log_unadmitted, task)
         if task.schedule:
-            self._schedules.touch(home, task.schedule)
+            self._schedules.touch(tenant, task.schedule)
         if task.resident_memory_mb:
-            self._residents.on_task_end(home, task)
+            self._residents.on_task_end(tenant, task)
 
-    def _wake_watcher(self, home: Home, row: TaskRow, watcher_id: str) -> None:
+    def _wake_watcher(self, tenant: Tenant, row: TaskRow, watcher_id: str) -> None:
         if row.item_id:  # It may await the pipeline item by the id of its first stage.
-            self._outbox.post(home, OutboxMessage(wake=watcher_id, sender_id=row.item_id))
-        self._outbox.post(home, OutboxMessage(wake=watcher_id, sender_id=row.task.id))
+            self._outbox.post(tenant, OutboxMessage(wake=watcher_id, sender_id=row.item_id))
+        self._outbox.post(tenant, OutboxMessage(wake=watcher_id, sender_id=row.task.id))
 
-    def _forward(self, home: Home, row: TaskRow) -> None:
+    def _forward(self, tenant: Tenant, row: TaskRow) -> None:
         """Submit a pipeline item's next stage. This stage has committed, so a refusal fails the next stage instead."""
         task = row.task
         now_ms = self._context.clock.wall_ms()
@@ -124,10 +124,10 @@ class Endings:
         del row.watchers[:]
         task.result = ""
         task.next_task_id = submission.id
-        self._table.store(home, row)
+        self._table.store(tenant, row)
 
         later.task.sequence = self._sequences.next(now_ms)
-        self._placement.add(LiveTask(later.task, home, self._table.source), later)
+        self._placement.add(LiveTask(later.task, tenant, self._table.source), later)
 
     def _admit_stage(self, submission: TaskSubmission, *, instance_pool: str, now_ms: int) -> TaskRow:
         """Return the row of an item's next stage, which has failed if the stage is refused."""

@@ -18,18 +18,18 @@ from worker_agent.tasks.owner.operations.control import Control
 from worker_agent.tasks.owner.outbox import addressee
 from worker_agent.tasks.owner.queueing.placement import Placement
 from worker_agent.tasks.owner.reading.queries import Queries
-from worker_agent.tasks.owner.store.home import Home
-from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.live import OwnerAttempt
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
+from worker_agent.tasks.owner.store.tenants import Tenants
 
 
 class Applied(NamedTuple):
-    """The outcome of some outbox messages from another home."""
+    """The outcome of some outbox messages from another tenant."""
 
     replies: list[AttemptReply]
-    homes: set[Home]
-    """The homes whose pending writes must be durable before the replies are sent."""
+    tenants: set[Tenant]
+    """The tenants whose pending writes must be durable before the replies are sent."""
 
 
 class Inbox:
@@ -41,14 +41,14 @@ class Inbox:
     def __init__(
         self,
         *,
-        homes: Homes,
+        tenants: Tenants,
         table: TaskTable,
         placement: Placement,
         acceptance: Acceptance,
         control: Control,
         queries: Queries,
     ) -> None:
-        self._homes = homes
+        self._tenants = tenants
         self._table = table
         self._placement = placement
         self._acceptance = acceptance
@@ -56,16 +56,16 @@ class Inbox:
         self._queries = queries
 
     def apply_all(self, messages: Sequence[OutboxMessage]) -> Applied:
-        """Apply outbox messages from another home.
+        """Apply outbox messages from another tenant.
 
         Raises:
             Overloaded: A child's user is being erased. Nothing was applied, and the sender tries again.
         """
         for message in messages:
             if message.HasField("submission"):
-                home = self._homes.get(model.home_of(message.submission))
-                if home.generation.is_erasing:
-                    raise being_erased(home.user)
+                tenant = self._tenants.get(model.tenant_of(message.submission))
+                if tenant.generation.is_erasing:
+                    raise being_erased(tenant.user)
         replies = [self.apply(each) for each in messages]
         return Applied(replies, {self._table.gate_of(addressee(each)) for each in messages})
 
@@ -85,15 +85,15 @@ class Inbox:
         if kind == "wake":
             self.wake(task_id, message.sender_id)
             return []
-        home, row = self._table.find(task_id)
+        tenant, row = self._table.find(task_id)
         if message.HasField("only_user") and row.task.user != message.only_user:
             raise self._table.not_found(task_id)
         if kind == "watch":
-            return self._watch(home, self._table.current(home, row), message)
+            return self._watch(tenant, self._table.current(tenant, row), message)
         if kind == "signal":
-            self._control.signal(home, row, message.signal.signal)
+            self._control.signal(tenant, row, message.signal.signal)
         elif kind == "cancel":
-            self._control.cancel(home, row, is_descendant=True)
+            self._control.cancel(tenant, row, is_descendant=True)
         else:
             raise InvalidRequest("the outbox message is empty; the sender may be newer than this worker")
         return []
@@ -112,28 +112,28 @@ class Inbox:
         if attempt:
             self.ask_again(attempt, awaited_id)
             return
-        home = self._table.gate_of(task_id)
-        row = self._table.row(home, task_id)
+        tenant = self._table.gate_of(task_id)
+        row = self._table.row(tenant, task_id)
         if row and awaited_id in row.task.wait.children:
-            self._placement.wake(home, row)
+            self._placement.wake(tenant, row)
 
-    def _watch(self, home: Home, row: TaskRow, message: OutboxMessage) -> list[Task]:
+    def _watch(self, tenant: Tenant, row: TaskRow, message: OutboxMessage) -> list[Task]:
         """Return the outcome of a finished task. If it has none yet, return nothing and wake the sender later."""
         task = row.task
         # A parent that has been redriven would fail again on the same failed child, so that runs again too.
         is_failed_child = task.state in model.REDRIVABLE_STATES and task.caller_id == message.sender_id
         is_of_earlier_run = task.run_unix_ms < message.run_unix_ms and task.finished_unix_ms <= message.run_unix_ms
         if is_failed_child and is_of_earlier_run and not SYSTEM_USER.fullmatch(task.user):  # See `Control.redrive`.
-            self._control.redrive(home, row)
+            self._control.redrive(tenant, row)
         if task.state not in model.FINAL_STATES:
-            self._control.add_watcher(home, row, message.sender_id)
+            self._control.add_watcher(tenant, row, message.sender_id)
             return []
         outcome = Task(
             id=message.watch,
             name=task.name,
             user=task.user,
             state=task.state,
-            result=self._queries.result_of(home, task),
+            result=self._queries.result_of(tenant, task),
             error=task.error,
             expires_unix_ms=task.expires_unix_ms,
         )

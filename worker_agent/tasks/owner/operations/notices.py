@@ -12,9 +12,9 @@ from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.tasks.notices import DEFAULTS, STOP_ADVICE
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.reading.reasons import Obstacle, Reasons
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
 from worker_agent.tasks.owner.threads import rows
 from worker_agent.tasks.owner.threads.transcript import Transcripts
@@ -46,27 +46,27 @@ class ChannelNotices:
         head = entry.line.head if entry.line else entry
         if head is not entry and self._reasons.obstacle(task):
             blocker = self._table.row_of(head).task
-            self.check_later(entry.home, task.id, blocker=blocker, since_ms=self._context.clock.wall_ms())
+            self.check_later(entry.tenant, task.id, blocker=blocker, since_ms=self._context.clock.wall_ms())
 
-    def check_later(self, home: Home, task_id: str, *, blocker: Task, since_ms: int) -> None:
+    def check_later(self, tenant: Tenant, task_id: str, *, blocker: Task, since_ms: int) -> None:
         """Set a timer that calls `check` for a channel's turn, `DELAY_MS` after the Unix time `since_ms`.
 
         `blocker` is the task that may have delayed the turn since then. It can be the turn itself.
         """
-        row = self._table.row(home, task_id) if self._context.delivery_tasks else None
+        row = self._table.row(tenant, task_id) if self._context.delivery_tasks else None
         if row is None or row.task.thread not in self._context.delivery_tasks:
             return
         if task_id != blocker.id and row.task.thread == blocker.thread:  # The blocker's own notice covers it.
             return
-        found = rows.find_turn(home, row.task)
+        found = rows.find_turn(tenant, row.task)
         if found and not found.turn.has_notice:
             # If a retry is running at that time, its failure leads to another check at once.
-            self._timers.put(home, TimerKey(since_ms + DELAY_MS, TimerKind.NOTICE, task_id))
+            self._timers.put(tenant, TimerKey(since_ms + DELAY_MS, TimerKind.NOTICE, task_id))
 
-    def check(self, home: Home, task_id: str) -> None:
+    def check(self, tenant: Tenant, task_id: str) -> None:
         """Tell a channel's user that a turn is delayed, if it is still blocked and the user has not been told."""
-        row = self._table.row(home, task_id)
-        found = rows.find_turn(home, row.task) if row else None
+        row = self._table.row(tenant, task_id)
+        found = rows.find_turn(tenant, row.task) if row else None
         if row is None or found is None or found.turn.has_notice or found.turn.superseded_by:
             return
         entry = self._table.entries.get(task_id)
@@ -81,9 +81,9 @@ class ChannelNotices:
         if obstacle is None or delivery_task is None:
             return
         found.turn.has_notice = True
-        self._transcripts.save(self._transcripts.begin(home, found.head))
+        self._transcripts.save(self._transcripts.begin(tenant, found.head))
         notice = self._reasons.notice(row.task, obstacle)
         if notice == DEFAULTS["provider"]:
             notice = f"{notice} {STOP_ADVICE}"
         arguments = {"position": 0, "event_id": task_id, "notice": notice}
-        self._transcripts.deliver(home, delivery_task, arguments)
+        self._transcripts.deliver(tenant, delivery_task, arguments)

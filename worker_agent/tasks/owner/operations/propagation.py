@@ -19,15 +19,15 @@ from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.outbox import Outbox
 from worker_agent.tasks.owner.queueing.placement import Placement
 from worker_agent.tasks.owner.store import relatives
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.relatives import Relation
 from worker_agent.tasks.owner.store.rows import PAGE_ROWS
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.store.timers import Timers
 
 
 class _Started(NamedTuple):
-    home: Home
+    tenant: Tenant
     task_id: str
 
 
@@ -46,11 +46,11 @@ class Propagation:
         Their first page of relatives is usually handled in the same write, so that their timers are never stored.
         """
 
-    def start(self, home: Home, row: TaskRow) -> None:
+    def start(self, tenant: Tenant, row: TaskRow) -> None:
         """Start passing a task's cancellation or end to children and taken messages. The caller must store `row`."""
         row.told_until = ""
-        self._timers.set_for_task(home, row, self._clock.wall_ms())
-        self.started.append(_Started(home, row.task.id))
+        self._timers.set_for_task(tenant, row, self._clock.wall_ms())
+        self.started.append(_Started(tenant, row.task.id))
 
     def tell_started(self, rows_max: int) -> int:
         """Call `tell_page` for each task in `started`, up to about `rows_max` rows.
@@ -59,37 +59,37 @@ class Propagation:
         """
         spent = 0
         while spent < rows_max and self.started:
-            home, task_id = self.started.popleft()
-            row = self._table.row(home, task_id)
+            tenant, task_id = self.started.popleft()
+            row = self._table.row(tenant, task_id)
             if row and row.HasField("told_until"):
-                spent += self.tell_page(home, row)
+                spent += self.tell_page(tenant, row)
         self.started.clear()  # The remaining tasks have timer rows, which continue this work.
         return spent
 
-    def tell_page(self, home: Home, row: TaskRow) -> int:
+    def tell_page(self, tenant: Tenant, row: TaskRow) -> int:
         """Pass a task's cancellation or end to the next page of its children and taken messages.
 
         Return the number of rows touched.
         """
         task = row.task
-        page = relatives.read_page(home, row, after_id=row.told_until)
+        page = relatives.read_page(tenant, row, after_id=row.told_until)
         for relative in page:
             if relative.relation is Relation.CHILD and row.cancels_children:
-                self._outbox.post(home, OutboxMessage(cancel=relative.id, sender_id=task.id))
+                self._outbox.post(tenant, OutboxMessage(cancel=relative.id, sender_id=task.id))
             elif relative.relation is Relation.TAKEN and task.state in model.FINAL_STATES:
-                self._end_message(home, relative.id, taker=task)
+                self._end_message(tenant, relative.id, taker=task)
         if len(page) == PAGE_ROWS:
             row.told_until = page[-1].id
-            self._timers.set_for_task(home, row, self._clock.wall_ms())
+            self._timers.set_for_task(tenant, row, self._clock.wall_ms())
         else:
             row.ClearField("told_until")
-            self._timers.set_for_task(home, row, math.inf)
-        self._table.save(home, row)
-        home.cut()
+            self._timers.set_for_task(tenant, row, math.inf)
+        self._table.save(tenant, row)
+        tenant.cut()
         return len(page) + 1
 
-    def _end_message(self, home: Home, message_id: str, *, taker: Task) -> None:
-        row = self._table.row(home, message_id)
+    def _end_message(self, tenant: Tenant, message_id: str, *, taker: Task) -> None:
+        row = self._table.row(tenant, message_id)
         # If the taker has been redriven, the message ended with its earlier run, and may have run by itself since.
         if row is None or row.task.state != lifecycle.TAKEN or row.task.taker_id != taker.id:
             return
@@ -103,4 +103,4 @@ class Propagation:
         lifecycle.finish(row, taker.state, self._clock.wall_ms(), error=error)
         row.task.outputs = taker.outputs
         row.task.finish_reason = taker.finish_reason
-        self._placement.place(home, row)
+        self._placement.place(tenant, row)

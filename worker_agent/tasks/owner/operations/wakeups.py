@@ -22,10 +22,10 @@ from worker_agent.tasks.owner.requests import Recheck
 from worker_agent.tasks.owner.residents import Residents
 from worker_agent.tasks.owner.retention import Retention
 from worker_agent.tasks.owner.schedules import Schedules
-from worker_agent.tasks.owner.store.home import Home, Shard
 from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.rows import PAGE_ROWS
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Shard, Tenant
 from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
 from worker_agent.tasks.owner.threads.deletion import ThreadDeletion
 
@@ -35,9 +35,9 @@ _ROWS_PER_VISIT = 3
 
 @dataclass
 class _Page:
-    """The state that accumulates while one page of a home's due timer rows is fired."""
+    """The state that accumulates while one page of a tenant's due timer rows is fired."""
 
-    home: Home
+    tenant: Tenant
     now_ms: int
     spent_rows: int = 0
     schedules: dict[str, list[TimerKey]] = field(default_factory=dict)
@@ -96,8 +96,8 @@ class Wakeups:
                 self._fire_entry(alarm.target, now_ms)
             elif not alarm.is_current:
                 continue
-            elif isinstance(alarm.target, Home):
-                room -= self._fire_home(alarm.target, now_ms)
+            elif isinstance(alarm.target, Tenant):
+                room -= self._fire_tenant(alarm.target, now_ms)
             else:
                 room -= self._timers.advance(now_ms)
 
@@ -107,18 +107,18 @@ class Wakeups:
         if entry.expires_ms <= now_ms:
             self._expiry.expire_queued(entry)
         elif entry.phase is Phase.SUSPENDED and entry.due_ms <= now_ms:
-            self._placement.wake(entry.home, self._table.row_of(entry))
+            self._placement.wake(entry.tenant, self._table.row_of(entry))
         elif entry.phase is Phase.DELAYED and entry.due_ms <= now_ms:
             self._placement.release(entry)
 
-    def _fire_home(self, home: Home, now_ms: int) -> int:
-        """Act on a page of a home's due timer rows, and return the number of rows that this has touched."""
-        page = _Page(home, now_ms)
-        home.timer_ms = math.inf
+    def _fire_tenant(self, tenant: Tenant, now_ms: int) -> int:
+        """Act on a page of a tenant's due timer rows, and return the number of rows that this has touched."""
+        page = _Page(tenant, now_ms)
+        tenant.timer_ms = math.inf
         # The rows of a schedule stay until its visit ends, and must not keep later timers out of the page.
-        visited = self._schedules.visits_of(home)
+        visited = self._schedules.visits_of(tenant)
         limit = PAGE_ROWS + _ROWS_PER_VISIT * len(visited)
-        keys = home.keys(TIMER_PREFIX, limit)
+        keys = tenant.keys(TIMER_PREFIX, limit)
         next_ms = now_ms if len(keys) == limit else math.inf
         for key in keys:
             timer = TimerKey.parse(key)
@@ -129,49 +129,49 @@ class Wakeups:
                 continue
             self._fire_row(page, timer)
             page.spent_rows += 1
-            home.cut()
-        self._timers.arm(home, next_ms)
+            tenant.cut()
+        self._timers.arm(tenant, next_ms)
 
         for name, fired in page.schedules.items():
-            self._schedules.start_visit(home, name, fired)
+            self._schedules.start_visit(tenant, name, fired)
         if page.awaiting_ids:
             self._context.jobs.append(Recheck(self._shard, page.awaiting_ids))
         return page.spent_rows
 
     def _fire_row(self, page: _Page, timer: TimerKey) -> None:
-        home = page.home
+        tenant = page.tenant
         match timer.kind:
             case TimerKind.TASK:
                 self._fire_task(page, timer)
             case TimerKind.SCHEDULE:
-                if home.is_suspended:  # Resuming visits every schedule.
-                    self._timers.delete(home, timer)
+                if tenant.is_suspended:  # Resuming visits every schedule.
+                    self._timers.delete(tenant, timer)
                 else:
                     page.schedules.setdefault(timer.name, []).append(timer)
             case TimerKind.RESIDENT:
-                self._timers.delete(home, timer)
-                self._residents.wake(home, timer.name)
+                self._timers.delete(tenant, timer)
+                self._residents.wake(tenant, timer.name)
             case TimerKind.THREAD_DELETION:
-                self._timers.delete(home, timer)
-                page.spent_rows += self._thread_deletion.delete_page(home, timer.name)
+                self._timers.delete(tenant, timer)
+                page.spent_rows += self._thread_deletion.delete_page(tenant, timer.name)
             case TimerKind.NOTICE:
-                self._timers.delete(home, timer)
-                self._notices.check(home, timer.name)
+                self._timers.delete(tenant, timer)
+                self._notices.check(tenant, timer.name)
             case TimerKind.LOG_DELETION:
-                page.spent_rows += self._retention.delete_log_page(home, timer.name)
+                page.spent_rows += self._retention.delete_log_page(tenant, timer.name)
             case _:
                 assert_never(timer.kind)
 
     def _fire_task(self, page: _Page, timer: TimerKey) -> None:
-        home = page.home
-        row = self._table.row(home, home.task_id(timer.task_token))
+        tenant = page.tenant
+        row = self._table.row(tenant, tenant.task_id(timer.task_token))
         if row is None or row.timer_unix_ms != timer.at_ms:  # An earlier timer of this page has changed the task.
-            self._timers.delete(home, timer)
+            self._timers.delete(tenant, timer)
         elif row.HasField("told_until"):
-            page.spent_rows += self._propagation.tell_page(home, row)
+            page.spent_rows += self._propagation.tell_page(tenant, row)
         elif row.task.expires_unix_ms <= page.now_ms:
-            self._expiry.expire_stored(home, row)
+            self._expiry.expire_stored(tenant, row)
         else:
-            self._placement.place(home, row)
+            self._placement.place(tenant, row)
             if row.task.wait.children:  # It is still suspended, so this timer was for polling.
                 page.awaiting_ids.append(row.task.id)

@@ -19,13 +19,13 @@ from coordinator.features.tasks.model import INTERRUPTIONS_MAX, TAKEN_MAX
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.owner import lifecycle
-from worker_agent.tasks.owner.followers import Followers
 from worker_agent.tasks.owner.queueing.lines import SEARCHED_MAX
 from worker_agent.tasks.owner.queueing.placement import Placement
 from worker_agent.tasks.owner.store import journal, relatives
 from worker_agent.tasks.owner.store.live import Line, LiveTask, OwnerAttempt
 from worker_agent.tasks.owner.store.relatives import Relation, Relative
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.subscribers import Subscribers
 
 PAGE_BYTES = 256 << 10
 """A reply to `take` includes no further messages once their arguments have this total size."""
@@ -39,11 +39,13 @@ over 11 bytes."""
 class Messages:
     """Lets a running serial task take over the tasks queued behind it (messages), and lets new ones interrupt it."""
 
-    def __init__(self, dispatcher: Dispatcher, *, table: TaskTable, placement: Placement, followers: Followers) -> None:
+    def __init__(
+        self, dispatcher: Dispatcher, *, table: TaskTable, placement: Placement, subscribers: Subscribers
+    ) -> None:
         self._dispatcher = dispatcher
         self._table = table
         self._placement = placement
-        self._followers = followers
+        self._subscribers = subscribers
 
     def take(self, attempt: OwnerAttempt, request: TakeRequest) -> list[Task]:
         """Reserve queued tasks for a handler's `ctx.take_pending`, and return their ids and arguments in order."""
@@ -74,7 +76,7 @@ class Messages:
                 room -= 1
             if entry.phase is not Phase.TAKEN:
                 self._reserve(line, entry, row)
-            arguments = journal.read_arguments(entry.home, row)
+            arguments = journal.read_arguments(entry.tenant, row)
             taken.append(Task(id=entry.id, arguments=arguments))
             size_bytes += len(arguments)
             blob_bytes += _blob_bytes(arguments)
@@ -87,8 +89,8 @@ class Messages:
         line.reserved[message] = 0
         self._placement.move(message, Phase.TAKEN)
         self._dispatcher.pool(message.pool).forecast.merging.add(message.name)
-        self._table.store(message.home, row)
-        self._followers.notify(message.home, message.id)
+        self._table.store(message.tenant, row)
+        self._subscribers.notify(message.tenant, message.id)
 
     def merge(self, attempt: OwnerAttempt, message_ids: Iterable[str]) -> None:
         """Make reserved messages part of a turn that is committing. From now on they only wait for its end."""
@@ -98,8 +100,8 @@ class Messages:
             if message and line and message in line.reserved:  # An instance can name any task.
                 row = self._table.row_of(message)
                 self._placement.forget(message)
-                self._table.store(attempt.home, row)
-                relatives.add(attempt.home, attempt.row, Relative(message_id, Relation.TAKEN))
+                self._table.store(attempt.tenant, row)
+                relatives.add(attempt.tenant, attempt.row, Relative(message_id, Relation.TAKEN))
 
     def interrupt(self, message: LiveTask, message_task: Task) -> None:
         """Ask the turn in progress to stop for a message that has just been submitted.
@@ -122,11 +124,11 @@ class Messages:
         row.interruption.may_take = _may_take(task, message_task)
         if turn.attempt:
             turn.attempt.notify(AttemptNotice(interruption=row.interruption))
-            self._table.save(turn.home, row)
+            self._table.save(turn.tenant, row)
         elif task.HasField("wait"):
-            self._placement.wake(turn.home, row)
+            self._placement.wake(turn.tenant, row)
         else:
-            self._table.save(turn.home, row)
+            self._table.save(turn.tenant, row)
 
 
 def _may_take(taker: Task, message: Task) -> bool:

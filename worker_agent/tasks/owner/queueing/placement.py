@@ -20,16 +20,16 @@ from coordinator.features.tasks import model
 from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.context import OwnerContext
-from worker_agent.tasks.owner.followers import Followers
 from worker_agent.tasks.owner.queueing.lines import Lines
 from worker_agent.tasks.owner.requests import Recheck
 from worker_agent.tasks.owner.residents import Residents
 from worker_agent.tasks.owner.store import journal
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.live import Line, LiveTask
 from worker_agent.tasks.owner.store.sequences import Sequences
 from worker_agent.tasks.owner.store.table import NEVER_STORED, TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.store.timers import Timers
+from worker_agent.tasks.owner.subscribers import Subscribers
 
 IN_MEMORY_MS = 300_000
 """The longest retry delay, or wait under a deadline, during which a task is kept in memory."""
@@ -42,7 +42,7 @@ OUTPUT_OFFSET_MAX = 1 << 29
 class Placement:
     """Moves the tasks of one shard between the disk, their lines and the dispatcher's queues."""
 
-    on_finished: Callable[[Home, TaskRow, LiveTask | None], None]
+    on_finished: Callable[[Tenant, TaskRow, LiveTask | None], None]
     """Stores a task that has reached a final state. `Owner` sets it, because one task's end can place others."""
 
     def __init__(
@@ -54,7 +54,7 @@ class Placement:
         sequences: Sequences,
         lines: Lines,
         residents: Residents,
-        followers: Followers,
+        subscribers: Subscribers,
     ) -> None:
         self._context = context
         self._clock = context.clock
@@ -64,7 +64,7 @@ class Placement:
         self._sequences = sequences
         self._lines = lines
         self._residents = residents
-        self._followers = followers
+        self._subscribers = subscribers
         self._parked: list[QueueEntry] = []
 
     # Placing
@@ -75,17 +75,17 @@ class Placement:
         row.index = NEVER_STORED
         entry.sequence = task.sequence
         if len(task.arguments) > journal.INLINE_CHARS:
-            journal.move_arguments_out(entry.home, row)
+            journal.move_arguments_out(entry.tenant, row)
         self._table.entries[task.id] = entry
         self._dispatcher.pool(task.pool).on_submitted(entry)
-        self.place(entry.home, row)
+        self.place(entry.tenant, row)
 
-    def place(self, home: Home, row: TaskRow) -> None:
+    def place(self, tenant: Tenant, row: TaskRow) -> None:
         """Store a task that has changed state and is not running. Finish it, queue it, or evict it until it is due."""
         task = row.task
         entry = self._table.entries.get(task.id)
         if task.state in model.FINAL_STATES:
-            self.on_finished(home, row, entry)
+            self.on_finished(tenant, row, entry)
             return
         now_ms = self._clock.wall_ms()
         is_due = task.due_unix_ms <= now_ms
@@ -94,31 +94,31 @@ class Placement:
         recheck_ms = _recheck_ms(task, now_ms) if task.wait.children else math.inf
 
         if is_due or (entry and _stays_in_memory(entry, task, now_ms)):
-            entry = self._update_entry(home, task, entry)
+            entry = self._update_entry(tenant, task, entry)
             self._take_place(entry, row)
-            self._timers.set_for_task(home, row, recheck_ms)
-            self._table.store(home, row)
+            self._timers.set_for_task(tenant, row, recheck_ms)
+            self._table.store(tenant, row)
             self.queue(entry)
         else:
             if entry:
                 self.forget(entry)
-            self._timers.set_for_task(home, row, min(task.due_unix_ms, task.expires_unix_ms, recheck_ms))
-            self._table.store(home, row)
+            self._timers.set_for_task(tenant, row, min(task.due_unix_ms, task.expires_unix_ms, recheck_ms))
+            self._table.store(tenant, row)
 
-    def wake(self, home: Home, row: TaskRow) -> None:
+    def wake(self, tenant: Tenant, row: TaskRow) -> None:
         """End the wait of a suspended task, and queue it."""
         lifecycle.wake(row.task, self._clock.wall_ms())
-        self.place(home, row)
+        self.place(tenant, row)
 
     def served_versions(self, task: Task) -> set[str]:
         """Return the versions of the app that take tasks in a task's pool."""
         return self._dispatcher.pool(self.pool_of(task)).routing.served_versions()
 
-    def _update_entry(self, home: Home, task: Task, entry: LiveTask | None) -> LiveTask:
+    def _update_entry(self, tenant: Tenant, task: Task, entry: LiveTask | None) -> LiveTask:
         """Return a task's entry, which may be new, with the pool and the times that the task has now."""
         task.pool = self.pool_of(task)
         if entry is None:
-            entry = LiveTask(task, home, self._table.source)
+            entry = LiveTask(task, tenant, self._table.source)
             self._table.entries[task.id] = entry
         elif entry.pool != task.pool:
             self.move(entry, None)
@@ -169,9 +169,9 @@ class Placement:
         if line and line.head is not entry:
             self._wait_behind(entry, line.head)
             self._promote_ahead(entry, line)
-        elif entry.home.is_suspended:
+        elif entry.tenant.is_suspended:
             self.move(entry, Phase.HELD)
-        elif entry.resident or entry.instance_id or entry.home in self._residents.by_home:
+        elif entry.resident or entry.instance_id or entry.tenant in self._residents.by_tenant:
             self._residents.route(entry)
         else:
             self._dispatcher.pool(entry.pool).release(entry)
@@ -185,7 +185,7 @@ class Placement:
             may_await_entry = bool(head.attempt.awaited)
         else:
             may_await_entry = head.phase is Phase.SUSPENDED
-        shard = entry.home.shard
+        shard = entry.tenant.shard
         if may_await_entry and shard.is_loaded:  # That would be a deadlock, which the recheck finds.
             self._context.jobs.append(Recheck(shard, [head.id]))
 
@@ -207,7 +207,7 @@ class Placement:
 
         Inherited priorities are not stored, so a new owner must compute them again.
         """
-        for lines in self._lines.by_home.values():
+        for lines in self._lines.by_tenant.values():
             for line in lines.values():
                 most_urgent = next(reversed(line.tasks))
                 for entry in reversed(line.tasks):
@@ -281,7 +281,7 @@ class Placement:
         """Take a task out of memory. The caller must store its row. `outputs` is as for `leave_line`."""
         self.move(entry, None)
         del self._table.entries[entry.id]
-        if entry.home in self._residents.by_home:
+        if entry.tenant in self._residents.by_tenant:
             self._residents.forget_turn(entry)
         if entry.line:
             self.leave_line(entry, outputs)
@@ -310,12 +310,12 @@ class Placement:
 
     def _give_back(self, message: LiveTask, taker_outputs: int) -> None:
         """Let a message run by itself, because the task that took it has left without committing."""
-        home = message.home
+        tenant = message.tenant
         row = self._table.row_of(message)
         task = row.task
         now_ms = self._clock.wall_ms()
         lifecycle.move(task, lifecycle.WAITING)
-        self._followers.notify(home, task.taker_id)
+        self._subscribers.notify(tenant, task.taker_id)
         task.taker_id = ""
         # The message's readers have seen the taker's output. Reserve one more position, for its retraction.
         if taker_outputs:
@@ -324,8 +324,8 @@ class Placement:
             lifecycle.finish(row, lifecycle.CANCELLED, now_ms, error=lifecycle.CANCEL_REASON)
         elif not task.has_deadline:
             task.expires_unix_ms = max(task.expires_unix_ms, now_ms + lifecycle.ttl_ms(task))
-        self.place(home, row)
-        self._followers.notify(home, task.id)
+        self.place(tenant, row)
+        self._subscribers.notify(tenant, task.id)
 
 
 def _lent_class(lender: LiveTask) -> TaskPriority.ValueType:

@@ -21,8 +21,8 @@ from collections.abc import Callable, Sequence
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import JournalEntry, TaskOutput, TaskUpdate
 from worker_agent.tasks.owner.store import journal
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
 
 VOID_MAX = 100_000
 """The most indexes in a retraction that the owner generates itself, so that it fits into one message."""
@@ -34,9 +34,11 @@ class OutputCursor:
     It calls `watch` with the ids of the tasks whose changes the reader must be notified of.
     """
 
-    def __init__(self, table: TaskTable, home: Home, *, after: TaskOutput, watch: Callable[[set[str]], None]) -> None:
+    def __init__(
+        self, table: TaskTable, tenant: Tenant, *, after: TaskOutput, watch: Callable[[set[str]], None]
+    ) -> None:
         self._table = table
-        self._home = home
+        self._tenant = tenant
         self._after = after
         self._watch = watch
         self.source_id = ""
@@ -62,7 +64,7 @@ class OutputCursor:
         self._stage = task.pipeline.stage
         if self._stage < self._after.stage:  # The reader has seen all of this stage.
             return False
-        taker = self._table.row(self._home, task.taker_id) if task.taker_id else None
+        taker = self._table.row(self._tenant, task.taker_id) if task.taker_id else None
         source = taker or row
         if source.task.id != self.source_id or task.output_offset != self._offset:
             self._switch(row, source, update)
@@ -79,7 +81,7 @@ class OutputCursor:
 
         is_behind = self._index < stored_count
         if is_behind:
-            page = journal.read_outputs(self._home, source, after=self._index)
+            page = journal.read_outputs(self._tenant, source, after=self._index)
         else:
             page = unstored[self._index - stored_count :]
         for each in page:
@@ -110,7 +112,7 @@ class OutputCursor:
                 self._unverified_attempt = self._after.attempt
 
         if self._offset < position < new_offset:  # The reader is within the output of a former taker.
-            former_taker = self._table.row(self._home, self.source_id) if self.source_id else None
+            former_taker = self._table.row(self._tenant, self.source_id) if self.source_id else None
             seen = range(1, position - self._offset + 1)[:VOID_MAX]
             output = update.output.add(stage=self._stage, index=new_offset)
             self._retract(output, seen, source=former_taker, attempt=self._after.attempt or 1)
@@ -130,7 +132,7 @@ class OutputCursor:
         def attempt_at(index: int) -> int:
             if index > stored_count:
                 return unstored[index - stored_count - 1].attempt
-            return journal.read_outputs(self._home, source, after=index - 1)[0].attempt
+            return journal.read_outputs(self._tenant, source, after=index - 1)[0].attempt
 
         kept = min(self._index, stored_count + len(unstored))
         if kept and attempt_at(kept) > seen_attempt:  # A later attempt has used these indexes again.
@@ -154,7 +156,7 @@ class OutputCursor:
         if source:
             for index in sorted(indexes):
                 if index not in attempts:  # One page usually covers many of them.
-                    page = journal.read_outputs(self._home, source, after=index - 1)
+                    page = journal.read_outputs(self._tenant, source, after=index - 1)
                     attempts.update(enumerate([each.attempt for each in page], index))
         output.retracted.extend(self._offset + index for index in indexes)
         output.retracted_attempts.extend(attempts.get(index, attempt) for index in indexes)
@@ -162,4 +164,4 @@ class OutputCursor:
     def _load_skipped(self, source: TaskRow) -> None:
         self._skipped = set()
         if source.has_retractions:
-            self._skipped.update(each for each in journal.retracted_indexes(self._home, source) if each > self._index)
+            self._skipped.update(each for each in journal.retracted_indexes(self._tenant, source) if each > self._index)

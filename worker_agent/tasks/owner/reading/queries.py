@@ -18,11 +18,11 @@ from worker_agent.tasks.owner import lifecycle, questions
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.reading.reasons import Reasons
 from worker_agent.tasks.owner.store import indexes, journal
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.indexes import Index, IndexEntry
 from worker_agent.tasks.owner.store.live import awaited_ids
 from worker_agent.tasks.owner.store.rows import LINES, OUTPUTS, PAGE_ROWS, STEPS
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
 
 LOGS = {"steps": STEPS, "outputs": OUTPUTS, "lines": LINES}
 
@@ -48,17 +48,17 @@ class Queries:
         self._table = table
         self._reasons = reasons
 
-    def describe(self, home: Home, row: TaskRow, task_id: str) -> Task:
+    def describe(self, tenant: Tenant, row: TaskRow, task_id: str) -> Task:
         """Return a task's full record, including why it is waiting, with `task_id` as its id."""
         task = self.explain(row)
         task.id = task_id
-        task.arguments = "" if task.next_task_id else journal.read_arguments(home, row)
+        task.arguments = "" if task.next_task_id else journal.read_arguments(tenant, row)
         if row.signal_ids:
             task.last_signal_id = row.signal_ids[-1]
         if task.taker_id:
-            task.result = self.result_of(home, row.task)
+            task.result = self.result_of(tenant, row.task)
         del task.questions[:]
-        task.questions.extend(self.open_questions(home, row.task))
+        task.questions.extend(self.open_questions(tenant, row.task))
         return task
 
     def explain(self, row: TaskRow) -> Task:
@@ -79,26 +79,26 @@ class Queries:
                 task.pauses = 0  # The stored count lasts until the task's next progress, because it sets the backoff.
         return task
 
-    def result_of(self, home: Home, task: Task) -> str:
+    def result_of(self, tenant: Tenant, task: Task) -> str:
         """Return a task's result. A taken message has the result of the task that took it."""
         is_merged = task.taker_id and task.state == lifecycle.SUCCEEDED
-        taker = self._table.row(home, task.taker_id) if is_merged else None
+        taker = self._table.row(tenant, task.taker_id) if is_merged else None
         return taker.task.result if taker else task.result
 
-    def open_questions(self, home: Home, task: Task) -> list[TaskQuestion]:
+    def open_questions(self, tenant: Tenant, task: Task) -> list[TaskQuestion]:
         """Return a task's unanswered questions to its user. A taken message has those of the task that took it."""
-        taker = self._table.row(home, task.taker_id) if task.state == lifecycle.TAKEN else None
+        taker = self._table.row(tenant, task.taker_id) if task.state == lifecycle.TAKEN else None
         return questions.unanswered(taker.task if taker else task)
 
     def status_of(self, task_id: str) -> TaskStatus:
         """Return a task's state, and the ids of the tasks that it waits for. A task that is not found has no state."""
         try:
-            home, row = self._table.find(task_id)
+            tenant, row = self._table.find(task_id)
         except TaskNotFound:
             return TaskStatus(id=task_id)
         task = row.task
         entry = self._table.entries.get(task_id)
-        state = self._table.current(home, row).task.state
+        state = self._table.current(tenant, row).task.state
         status = TaskStatus(id=task_id, name=task.name, state=state, parent_id=task.parent_id)
         awaited = awaited_ids(task, entry)
         if task.next_task_id:
@@ -114,21 +114,21 @@ class Queries:
             status.attempt = task.attempts[-1].number
         return status
 
-    def index_page(self, home: Home, index: Index, after: str) -> IndexPage:
+    def index_page(self, tenant: Tenant, index: Index, after: str) -> IndexPage:
         """Return the tasks of an index that follow the key `after`."""
-        page = home.scan(indexes.prefix_of(index), after)
-        rows = [self._table.row(home, IndexEntry.parse(home, stored.key).task_id) for stored in page]
+        page = tenant.scan(indexes.prefix_of(index), after)
+        rows = [self._table.row(tenant, IndexEntry.parse(tenant, stored.key).task_id) for stored in page]
         return IndexPage([row for row in rows if row], page[-1].key if len(page) == PAGE_ROWS else "")
 
-    def read_journal(self, home: Home, row: TaskRow, *, log: str, after: int) -> ReadJournalResponse:
+    def read_journal(self, tenant: Tenant, row: TaskRow, *, log: str, after: int) -> ReadJournalResponse:
         """Return a page of one of a task's logs. Raises InvalidRequest."""
         if log not in LOGS:
             raise InvalidRequest(f"unknown journal log {log[:100]!r}; use {', '.join(LOGS)}")
         attempt = self._table.attempt_of(row.task.id)
         if attempt and attempt.unsaved.size_bytes:
-            self._table.save(home, row)
+            self._table.save(tenant, row)
         response = ReadJournalResponse(count=journal.log_length(row, LOGS[log]))
-        for index, stored in enumerate(journal.read_log(home, row, LOGS[log], after=after), after + 1):
+        for index, stored in enumerate(journal.read_log(tenant, row, LOGS[log], after=after), after + 1):
             try:
                 entry = JournalEntry.FromString(stored)
             except DecodeError:  # An instance can write anything into its journal.

@@ -1,7 +1,7 @@
 """Explain why a task is not making progress. Pure.
 
 An *obstacle* is a reason that a waiting caller is told without asking: an outage, a pause, a suspended user, or a wait
-for the user's other model calls. One cause always has one text, so a follower can compare texts to see whether it has
+for the user's other model calls. One cause always has one text, so a subscriber can compare texts to see whether it has
 news.
 """
 
@@ -22,9 +22,9 @@ from worker_agent.tasks.dispatcher.reasons import why_not_started
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.residents import Residents
-from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt, awaited_ids
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenants import Tenants
 
 CHILDREN_EXAMINED = 5
 RELATIVES_DEPTH_MAX = 3
@@ -46,17 +46,17 @@ class Obstacle(NamedTuple):
 class Reasons:
     """Explains the waits of one shard's tasks."""
 
-    def __init__(self, context: OwnerContext, *, homes: Homes, table: TaskTable, residents: Residents) -> None:
+    def __init__(self, context: OwnerContext, *, tenants: Tenants, table: TaskTable, residents: Residents) -> None:
         self._context = context
         self._dispatcher = context.dispatcher
-        self._homes = homes
+        self._tenants = tenants
         self._table = table
         self._residents = residents
 
     def obstacle(self, task: Task, depth: int = 0) -> Obstacle | None:
         """Return the outage, pause, suspension or quota wait that blocks a task or one that it waits for, or None."""
-        home = self._homes.find(task.user) if task.user else None
-        if home and home.is_suspended:
+        tenant = self._tenants.find(task.user) if task.user else None
+        if tenant and tenant.is_suspended:
             return Obstacle("paused", SUSPENDED_REASON)
         entry = self._table.entries.get(task.id)
         found = self._awaited_obstacle(task, entry, depth)
@@ -130,7 +130,7 @@ class Reasons:
     def _due_reason(self, entry: LiveTask) -> str:
         if entry.phase is Phase.SERIAL and entry.line:
             return f"task {entry.line.head.id} of the same user must finish first"
-        resident = self._residents.find(entry.home, entry.resident) if entry.phase is Phase.WAKING else None
+        resident = self._residents.find(entry.tenant, entry.resident) if entry.phase is Phase.WAKING else None
         if resident:
             reason = self.waiting_reason(self._table.row_of(resident.entry).task) or "it is starting"
             return f"it waits for resident {entry.resident}: {reason}"

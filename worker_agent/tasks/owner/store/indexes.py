@@ -16,9 +16,9 @@ from coordinator.features.tasks.notices import OVER_BUDGET
 from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.tasks.dispatcher.counts import UNADMITTED, RestingKey
 from worker_agent.tasks.owner import lifecycle
-from worker_agent.tasks.owner.store.home import Home
-from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.rows import INDEX, index_key
+from worker_agent.tasks.owner.store.tenant import Tenant
+from worker_agent.tasks.owner.store.tenants import Tenants
 
 
 class Index(enum.StrEnum):
@@ -43,7 +43,7 @@ _COUNTED_KINDS = {
     Index.FAILED: ("failed", UNADMITTED),
     Index.OVER_LIMIT: ("expired",),
 }
-"""By index, the values of `RestingKey.kind` under which `Home.totals` counts the index's tasks."""
+"""By index, the values of `RestingKey.kind` under which `Tenant.totals` counts the index's tasks."""
 _SCAN_ROWS = 128
 
 
@@ -54,9 +54,9 @@ class IndexEntry(NamedTuple):
     task_id: str
 
     @classmethod
-    def parse(cls, home: Home, key: str) -> IndexEntry:
-        """Read one of a home's index keys."""
-        return cls(sequence_of(key), home.task_id(key.rpartition("/")[2]))
+    def parse(cls, tenant: Tenant, key: str) -> IndexEntry:
+        """Read one of a tenant's index keys."""
+        return cls(sequence_of(key), tenant.task_id(key.rpartition("/")[2]))
 
 
 def sequence_of(key: str) -> int:
@@ -85,8 +85,8 @@ class Retained(NamedTuple):
 class Indexes:
     """Writes the index entries of one shard."""
 
-    def __init__(self, homes: Homes, settings: TaskSettings) -> None:
-        self._homes = homes
+    def __init__(self, tenants: Tenants, settings: TaskSettings) -> None:
+        self._tenants = tenants
         self._settings = settings
 
     def ttl_ms(self, index: str) -> int:
@@ -94,19 +94,19 @@ class Indexes:
         ttl_s = self._settings.dead_letter_ttl_s if index == Index.FAILED else self._settings.result_ttl_s
         return round(1000 * ttl_s)
 
-    def add(self, home: Home, row: TaskRow, size_bytes: int) -> None:
+    def add(self, tenant: Tenant, row: TaskRow, size_bytes: int) -> None:
         """Add a task to the index that its row names."""
         task = row.task
         if task.state not in FINAL_STATES:
-            home.put(index_key(row), b"")
+            tenant.put(index_key(row), b"")
             return
         # A forwarded stage of a pipeline item is deleted together with the last stage.
         since_ms = NEVER_MS if task.next_task_id else task.finished_unix_ms
         size_bytes -= row.log_bytes_saved  # The shard's budget is one of disk space.
-        home.put(index_key(row), Retained(since_ms, size_bytes).encode())
-        self._homes.stored_bytes += size_bytes
-        if self._homes.stored_bytes > self._settings.history_bytes_max:
-            self._homes.on_over_budget()
+        tenant.put(index_key(row), Retained(since_ms, size_bytes).encode())
+        self._tenants.stored_bytes += size_bytes
+        if self._tenants.stored_bytes > self._settings.history_bytes_max:
+            self._tenants.on_over_budget()
 
 
 def index_of(task: Task) -> Index:
@@ -122,22 +122,22 @@ def prefix_of(index: Index) -> str:
     return f"{INDEX}{index}/"
 
 
-def may_have_tasks(home: Home, index: Index) -> bool:
-    """Return False if one of a home's indexes is known to be empty, without reading it."""
-    if home.generation.is_erasing:
+def may_have_tasks(tenant: Tenant, index: Index) -> bool:
+    """Return False if one of a tenant's indexes is known to be empty, without reading it."""
+    if tenant.generation.is_erasing:
         return False
     if index is Index.DONE:  # The totals do not count these.
         return True
-    return any(RestingKey.parse(each).kind in _COUNTED_KINDS[index] for each in home.totals.counts)
+    return any(RestingKey.parse(each).kind in _COUNTED_KINDS[index] for each in tenant.totals.counts)
 
 
-def newest_first(home: Home, index: Index, *, first: int, last: int) -> Iterator[IndexEntry]:
+def newest_first(tenant: Tenant, index: Index, *, first: int, last: int) -> Iterator[IndexEntry]:
     """Yield the entries of one index whose sequence numbers are from `first` to `last`."""
     prefix = prefix_of(index)
     before = f"{prefix}{last + 1:014x}"
-    while page := home.scan_back(prefix, before, _SCAN_ROWS):
+    while page := tenant.scan_back(prefix, before, _SCAN_ROWS):
         for stored in page:
-            entry = IndexEntry.parse(home, stored.key)
+            entry = IndexEntry.parse(tenant, stored.key)
             if entry.sequence < first:
                 return
             yield entry

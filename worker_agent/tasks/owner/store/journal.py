@@ -17,8 +17,8 @@ from typing import NamedTuple
 from coordinator.api.v1.journal_pb2 import JournalBatch, TaskRow
 from coordinator.api.v1.task_pb2 import JournalEntry
 from worker_agent.tasks.owner import lifecycle
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.rows import ARGUMENTS, LINES, OUTPUTS, PAGE_BYTES, RETRACTIONS, STEPS, log_prefix
+from worker_agent.tasks.owner.store.tenant import Tenant
 
 INLINE_CHARS = 512
 """The longest arguments that are stored within a task's row.
@@ -44,19 +44,19 @@ _INDEX_CHARS = 8
 # Arguments
 
 
-def move_arguments_out(home: Home, row: TaskRow) -> None:
+def move_arguments_out(tenant: Tenant, row: TaskRow) -> None:
     """Give a new task's arguments a row of their own."""
     arguments = row.task.arguments.encode()
-    home.put(log_prefix(row) + ARGUMENTS, arguments)
+    tenant.put(log_prefix(row) + ARGUMENTS, arguments)
     row.log_bytes = len(arguments)
     row.task.arguments = ""
 
 
-def read_arguments(home: Home, row: TaskRow) -> str:
+def read_arguments(tenant: Tenant, row: TaskRow) -> str:
     """Return a task's arguments."""
     if row.task.arguments:
         return row.task.arguments
-    stored = home.get(log_prefix(row) + ARGUMENTS)
+    stored = tenant.get(log_prefix(row) + ARGUMENTS)
     return stored.decode() if stored else ""
 
 
@@ -68,7 +68,7 @@ def log_length(row: TaskRow, log: str) -> int:
     return {STEPS: row.steps, OUTPUTS: row.task.outputs, LINES: row.lines}[log]
 
 
-def read_log(home: Home, row: TaskRow, log: str, *, after: int) -> list[bytes]:
+def read_log(tenant: Tenant, row: TaskRow, log: str, *, after: int) -> list[bytes]:
     """Return a page of the stored entries that follow index `after`; empty at the end."""
     prefix = log_prefix(row) + log
     length = log_length(row, log)
@@ -76,7 +76,7 @@ def read_log(home: Home, row: TaskRow, log: str, *, after: int) -> list[bytes]:
     size_bytes = 0
     read_until = after
     while read_until < length and size_bytes < PAGE_BYTES and len(entries) < PAGE_ENTRIES:
-        page = home.scan(prefix, f"{prefix}{read_until:08x}", min(_SCAN_ROWS, length - read_until))
+        page = tenant.scan(prefix, f"{prefix}{read_until:08x}", min(_SCAN_ROWS, length - read_until))
         if not page:
             break
         for stored in page:
@@ -91,9 +91,9 @@ def read_log(home: Home, row: TaskRow, log: str, *, after: int) -> list[bytes]:
     return entries
 
 
-def read_outputs(home: Home, row: TaskRow, *, after: int) -> list[JournalEntry]:
+def read_outputs(tenant: Tenant, row: TaskRow, *, after: int) -> list[JournalEntry]:
     """Return a page of the stored output entries after index `after`, decoded. They were validated on arrival."""
-    return list(map(JournalEntry.FromString, read_log(home, row, OUTPUTS, after=after)))
+    return list(map(JournalEntry.FromString, read_log(tenant, row, OUTPUTS, after=after)))
 
 
 def decode_batch(stored: bytes) -> JournalBatch:
@@ -115,24 +115,24 @@ def _index_in(key: str) -> int:
 # Retractions
 
 
-def put_retraction(home: Home, row: TaskRow, retraction: JournalEntry, *, index: int) -> None:
+def put_retraction(tenant: Tenant, row: TaskRow, retraction: JournalEntry, *, index: int) -> None:
     """Store a copy of the output entry with this index, which retracts earlier ones."""
     row.has_retractions = True
-    home.put(f"{log_prefix(row)}{RETRACTIONS}{index:08x}", retraction.value.encode())
+    tenant.put(f"{log_prefix(row)}{RETRACTIONS}{index:08x}", retraction.value.encode())
 
 
-def next_retraction(home: Home, row: TaskRow, *, after: int) -> int | None:
+def next_retraction(tenant: Tenant, row: TaskRow, *, after: int) -> int | None:
     """Return the index of the first retraction that follows index `after`."""
     prefix = log_prefix(row) + RETRACTIONS
-    page = home.scan(prefix, f"{prefix}{after:08x}", 1)
+    page = tenant.scan(prefix, f"{prefix}{after:08x}", 1)
     return _index_in(page[0].key) if page else None
 
 
-def retracted_indexes(home: Home, row: TaskRow) -> Iterator[int]:
+def retracted_indexes(tenant: Tenant, row: TaskRow) -> Iterator[int]:
     """Yield the indexes of all output that a task has retracted."""
     prefix = log_prefix(row) + RETRACTIONS
     after = ""
-    while page := home.scan(prefix, after):
+    while page := tenant.scan(prefix, after):
         for stored in page:
             yield from json.loads(stored.value)
         after = page[-1].key
@@ -149,8 +149,8 @@ class _Tail(NamedTuple):
 class UnsavedJournal:
     """What a running attempt has added to its journal, and the owner has only in memory."""
 
-    def __init__(self, home: Home, row: TaskRow) -> None:
-        self._home = home
+    def __init__(self, tenant: Tenant, row: TaskRow) -> None:
+        self._tenant = tenant
         self._row = row
         self.steps: list[bytes] = []
         self.lines: list[bytes] = []
@@ -190,7 +190,7 @@ class UnsavedJournal:
             joined_bytes_max = TAIL_CONTENT_BYTES if log == OUTPUTS else TAIL_BYTES
             if tail_bytes + sum(map(len, entries)) <= joined_bytes_max:
                 # Delete the last row, and write its entries again with the new ones.
-                self._home.put(f"{prefix}{length:08x}", None)
+                self._tenant.put(f"{prefix}{length:08x}", None)
                 self._row.log_bytes -= tail_bytes + _ENTRY_OVERHEAD_BYTES * len(tail.entries) + len(prefix)
                 self._row.log_bytes_saved -= tail.saved_bytes
                 length -= len(tail.entries)
@@ -206,7 +206,7 @@ class UnsavedJournal:
                 is_worth_compressing = len(batch) > 1 and size_bytes > TAIL_BYTES
                 stored = _compress(plain) if is_worth_compressing else plain
                 saved_bytes = max(0, size_bytes - len(stored))
-                self._home.put(f"{prefix}{length + end:08x}", stored)
+                self._tenant.put(f"{prefix}{length + end:08x}", stored)
                 self._row.log_bytes += size_bytes + len(prefix)
                 self._row.log_bytes_saved += saved_bytes
                 if end == len(entries) and len(stored) < TAIL_BYTES:

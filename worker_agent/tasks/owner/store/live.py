@@ -17,8 +17,8 @@ from worker_agent.tasks.dispatcher.entries import QueueEntry, Source
 from worker_agent.tasks.dispatcher.instances import AttachedInstance, Claim, Offer
 from worker_agent.tasks.dispatcher.pool import Pool
 from worker_agent.tasks.owner.drafts import Draft
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.journal import UnsavedJournal
+from worker_agent.tasks.owner.store.tenant import Tenant
 
 STORE_S = 4.75
 """How long a write that the handler does not wait for, such as streamed output, may stay only in memory.
@@ -31,11 +31,11 @@ own.
 class LiveTask(QueueEntry):
     """A task in its owner's memory. Its row is read when it is needed, unless the task is running."""
 
-    __slots__ = ("attempt", "draft", "has_wait", "home", "line", "resident")
+    __slots__ = ("attempt", "draft", "has_wait", "line", "resident", "tenant")
 
-    def __init__(self, task: Task, home: Home, source: Source) -> None:
+    def __init__(self, task: Task, tenant: Tenant, source: Source) -> None:
         super().__init__(task, source)
-        self.home = home
+        self.tenant = tenant
         self.line: Line | None = None
         self.attempt: OwnerAttempt | None = None
         self.has_wait = task.HasField("wait")
@@ -77,7 +77,7 @@ class OwnerAttempt(Claim):
 
     def __init__(self, entry: LiveTask, row: TaskRow, *, instance: AttachedInstance, pool: Pool, now_s: float) -> None:
         super().__init__(row.attempt_id, entry, row.task, instance, now_s)
-        self.home = entry.home
+        self.tenant = entry.tenant
         self.row = row
         """The only row object of the task while it runs."""
         self.pool = pool
@@ -95,7 +95,7 @@ class OwnerAttempt(Claim):
         self.applied_write = row.last_write
         self.blocked_writes: deque[AttemptWrite] | None = None
         """A commit that waits for the user's pending writes, and the writes after it."""
-        self.unsaved = UnsavedJournal(entry.home, row)
+        self.unsaved = UnsavedJournal(entry.tenant, row)
         self.store_at_s = math.inf
         self.hidden_from: float = math.inf
         """The output index from which readers get nothing yet: that of the first retraction that is not durable.
@@ -109,7 +109,7 @@ class OwnerAttempt(Claim):
         self.awaited: dict[str, list[int]] = {}
         """By awaited task id, the numbers of the unanswered requests for its result."""
         self.ended_ids: set[str] = set()
-        """The awaited tasks in other homes that are known to have ended."""
+        """The awaited tasks in other tenants that are known to have ended."""
         self.awaiting_since_s = 0.0
         self.recheck_at_s = math.inf
 
@@ -130,7 +130,7 @@ class OwnerAttempt(Claim):
     def send(self, message: OwnerMessage) -> None:
         """Send a message about this attempt."""
         message.attempt_id = self.id
-        self.home.later(self.instance.send, message)
+        self.tenant.later(self.instance.send, message)
 
     def notify(self, notice: AttemptNotice) -> None:
         """Send the attempt's instance a notice, such as a new signal or a cancellation."""
@@ -154,7 +154,7 @@ class OwnerAttempt(Claim):
         reply.number = number
         size_bytes = reply.ByteSize()
         self.held_reply_bytes += size_bytes
-        self.home.later(self._send_reply, OwnerMessage(attempt_id=self.id, reply=reply), size_bytes)
+        self.tenant.later(self._send_reply, OwnerMessage(attempt_id=self.id, reply=reply), size_bytes)
 
     def _send_reply(self, message: OwnerMessage, size_bytes: int) -> None:
         self.held_reply_bytes -= size_bytes
@@ -166,7 +166,7 @@ class OwnerAttempt(Claim):
             signals=[each for each in self.task.signals if each.id not in self.unsaved.consumed],
             is_cancelled=self.task.cancel_requested,
             must_yield=self._must_yield,
-            must_leave=self.home.is_suspended,
+            must_leave=self.tenant.is_suspended,
         )
         if self.row.HasField("interruption"):
             notice.interruption.CopyFrom(self.row.interruption)

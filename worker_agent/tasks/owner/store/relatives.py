@@ -9,8 +9,8 @@ import enum
 from typing import NamedTuple
 
 from coordinator.api.v1.journal_pb2 import TaskRow
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.rows import RELATIVES, log_prefix
+from worker_agent.tasks.owner.store.tenant import Tenant
 
 
 class Relation(enum.Enum):
@@ -30,23 +30,23 @@ class Relative(NamedTuple):
     relation: Relation
 
 
-def add(home: Home, row: TaskRow, relative: Relative) -> str:
+def add(tenant: Tenant, row: TaskRow, relative: Relative) -> str:
     """Record a child or taken message of the task in `row`, and return the new key. The caller must store `row`."""
     key = log_prefix(row) + RELATIVES + relative.id
-    home.put(key, relative.relation.value)
+    tenant.put(key, relative.relation.value)
     row.has_relatives = True
     return key
 
 
-def remove(home: Home, row: TaskRow, relative_id: str) -> None:
+def remove(tenant: Tenant, row: TaskRow, relative_id: str) -> None:
     """Delete the row that links a task to one of its children or taken messages."""
-    home.put(log_prefix(row) + RELATIVES + relative_id, None)
+    tenant.put(log_prefix(row) + RELATIVES + relative_id, None)
 
 
-def read_page(home: Home, row: TaskRow, after_id: str = "") -> list[Relative]:
+def read_page(tenant: Tenant, row: TaskRow, after_id: str = "") -> list[Relative]:
     """Return up to `PAGE_ROWS` of a task's children and taken messages after `after_id`, ordered by id."""
     if not row.has_relatives:
         return []
     prefix = log_prefix(row) + RELATIVES
-    page = home.scan(prefix, prefix + after_id)
+    page = tenant.scan(prefix, prefix + after_id)
     return [Relative(stored.key.removeprefix(prefix), Relation(stored.value)) for stored in page]

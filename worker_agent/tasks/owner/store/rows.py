@@ -1,12 +1,12 @@
-"""The keys and values of a home's task rows. They are stored, so their format must not change.
+"""The keys and values of a tenant's task rows. They are stored, so their format must not change.
 
-A *home* is a user, or a system key with tasks that have no user. These rows are among its hidden keys. Each is written
-by the module in the second column:
+A *tenant* is a user, or a system key with tasks that have no user. These rows are among its hidden keys. Each is
+written by the module in the second column:
 
     live/TOKEN                 table      the TaskRow of a task that is queued or running; a new owner loads only these
     task/TOKEN                 table      that of any other task
     index/KIND/SEQUENCE/TOKEN  indexes    lists the task/ rows by submission time; a `Retained` once the task has ended
-    totals                     homes      the counts and total size of the indexed tasks, except the "done" ones
+    totals                     tenants      the counts and total size of the indexed tasks, except the "done" ones
     log/TOKEN.SEQUENCE/i       journal    a task's arguments, if they are large
     log/.../s/N, o/N and l/N   journal    a JournalBatch of steps, output or lines, whose last entry has index N
     log/.../r/N                journal    a copy of the retraction with index N, so that a late reader can skip output
@@ -19,7 +19,7 @@ by the module in the second column:
 
 TOKEN is the second half of a task's id. Numbers in keys have a fixed width, so that the keys sort by them.
 
-The shard's key index (worker_agent/cluster/storage/key_index.py) finds most kinds of rows across all homes.
+The shard's key index (worker_agent/cluster/storage/key_index.py) finds most kinds of rows across all tenants.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _TOKEN_START = len("0123456789abcdef-")
 
 
 def token_of(task_id: str) -> str:
-    """Return the part of a task's id after the key hash, which identifies the task within its home."""
+    """Return the part of a task's id after the key hash, which identifies the task within its tenant."""
     return task_id[_TOKEN_START:]
 
 

@@ -3,10 +3,10 @@
 What is not in memory has a timer row. A queued task needs no row for its delay or expiry, because a new owner loads it
 anyway. A timer may fire early or twice, but none is missed, because each row is covered in one of two ways:
 
-- Its home has an alarm in the heap, at the row's time or earlier. Writing a row sets one.
+- Its tenant has an alarm in the heap, at the row's time or earlier. Writing a row sets one.
 - The `Cursor` has yet to pass it in the shard's key index. It does so when the row is due, and then sets that alarm.
 
-`release_homes` moves rows from the first way to the second: it rewinds the cursor to each alarm that it drops.
+`release_tenants` moves rows from the first way to the second: it rewinds the cursor to each alarm that it drops.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from coordinator.common.model.keys import TIMER_PREFIX
 from coordinator.features.tasks.model import NEVER_MS
 from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.dispatcher.entries import Phase
-from worker_agent.tasks.owner.store.home import Home
-from worker_agent.tasks.owner.store.homes import Homes
 from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.rows import token_of
+from worker_agent.tasks.owner.store.tenant import Tenant
+from worker_agent.tasks.owner.store.tenants import Tenants
 
 CURSOR_PAGE_ROWS = 50
 
@@ -89,7 +89,7 @@ class Alarm(NamedTuple):
     at_ms: float
     order: int
     """Breaks ties, because targets cannot be compared."""
-    target: LiveTask | Home | Cursor
+    target: LiveTask | Tenant | Cursor
 
     @property
     def is_current(self) -> bool:
@@ -103,8 +103,8 @@ class Alarm(NamedTuple):
 class Timers:
     """The timers of one shard."""
 
-    def __init__(self, homes: Homes) -> None:
-        self._homes = homes
+    def __init__(self, tenants: Tenants) -> None:
+        self._tenants = tenants
         self._cursor = Cursor(after=IndexedKey(TIMER_PREFIX, ""))
         self.heap: list[Alarm] = []
         self.unarmed: list[LiveTask] = []
@@ -114,31 +114,31 @@ class Timers:
         """
         self._orders = itertools.count()
 
-    def put(self, home: Home, timer: TimerKey) -> None:
+    def put(self, tenant: Tenant, timer: TimerKey) -> None:
         """Write a timer row."""
-        home.put(timer.encode(), b"")
-        self.arm(home, timer.at_ms)
+        tenant.put(timer.encode(), b"")
+        self.arm(tenant, timer.at_ms)
 
-    def delete(self, home: Home, timer: TimerKey) -> None:
+    def delete(self, tenant: Tenant, timer: TimerKey) -> None:
         """Delete a timer row."""
-        home.put(timer.encode(), None)
+        tenant.put(timer.encode(), None)
 
-    def set_for_task(self, home: Home, row: TaskRow, at_ms: float) -> None:
+    def set_for_task(self, tenant: Tenant, row: TaskRow, at_ms: float) -> None:
         """Replace a task's timer row. Infinity deletes it. The caller must store `row`."""
         old_ms = row.timer_unix_ms
         new_ms = int(at_ms) if at_ms < NEVER_MS else 0
         if new_ms != old_ms:
             name = f"{row.task.sequence:014x}/{token_of(row.task.id)}"
             if old_ms:
-                self.delete(home, TimerKey(old_ms, TimerKind.TASK, name))
+                self.delete(tenant, TimerKey(old_ms, TimerKind.TASK, name))
             if new_ms:
-                self.put(home, TimerKey(new_ms, TimerKind.TASK, name))
+                self.put(tenant, TimerKey(new_ms, TimerKind.TASK, name))
             row.timer_unix_ms = new_ms
         elif new_ms:  # An unchanged timer may just have fired.
-            self.arm(home, new_ms)
+            self.arm(tenant, new_ms)
 
-    def arm(self, target: Home | Cursor, at_ms: float) -> None:
-        """Have a home's timer rows, or those after the cursor, checked no later than `at_ms`."""
+    def arm(self, target: Tenant | Cursor, at_ms: float) -> None:
+        """Have a tenant's timer rows, or those after the cursor, checked no later than `at_ms`."""
         if at_ms < target.timer_ms:
             target.timer_ms = at_ms
             self._push(at_ms, target)
@@ -149,10 +149,10 @@ class Timers:
         self.arm(self._cursor, at_ms)
 
     def advance(self, now_ms: int) -> int:
-        """Move the cursor over a page of due rows, and set the alarms of their homes. Return the number of rows."""
+        """Move the cursor over a page of due rows, and set the alarms of their tenants. Return the number of rows."""
         cursor = self._cursor
         cursor.timer_ms = math.inf
-        page = self._homes.gate.read(
+        page = self._tenants.gate.read(
             lambda reader: reader.scan_index(TIMER_PREFIX, CURSOR_PAGE_ROWS, after=cursor.after)
         )
         for count, entry in enumerate(page, 1):
@@ -161,21 +161,21 @@ class Timers:
                 self.arm(cursor, at_ms)
                 return count
             cursor.after = entry
-            home = self._homes.find(entry.user)
-            if home:
-                self.arm(home, at_ms)
+            tenant = self._tenants.find(entry.user)
+            if tenant:
+                self.arm(tenant, at_ms)
         return len(page)
 
-    def release_homes(self) -> None:
-        """Drop the alarms of idle homes, which would keep them in memory. The scan of timer rows finds them again."""
-        for home in self._homes.by_name.values():
-            if home.timer_ms < math.inf and not home.is_writing:  # The cursor sees only applied rows.
-                self.rewind(int(home.timer_ms))
-                self.forget(home)
+    def release_tenants(self) -> None:
+        """Drop the alarms of idle tenants, which would keep them in memory. The scan of timer rows finds them again."""
+        for tenant in self._tenants.by_name.values():
+            if tenant.timer_ms < math.inf and not tenant.is_writing:  # The cursor sees only applied rows.
+                self.rewind(int(tenant.timer_ms))
+                self.forget(tenant)
         self._drop_obsolete()
 
     def end_tick(self, now_ms: int, targets: int) -> None:
-        """Set the alarms of the `unarmed` tasks. `targets` is the number of tasks and homes in memory."""
+        """Set the alarms of the `unarmed` tasks. `targets` is the number of tasks and tenants in memory."""
         for entry in self.unarmed:
             if entry.phase in (None, Phase.RUNNING):
                 continue
@@ -194,9 +194,9 @@ class Timers:
         self.heap = [each for each in self.heap if each.is_current]
         heapq.heapify(self.heap)
 
-    def forget(self, home: Home) -> None:
-        """Make the alarms of a home obsolete."""
-        home.timer_ms = math.inf
+    def forget(self, tenant: Tenant) -> None:
+        """Make the alarms of a tenant obsolete."""
+        tenant.timer_ms = math.inf
 
-    def _push(self, at_ms: float, target: LiveTask | Home | Cursor) -> None:
+    def _push(self, at_ms: float, target: LiveTask | Tenant | Cursor) -> None:
         heapq.heappush(self.heap, Alarm(at_ms, next(self._orders), target))

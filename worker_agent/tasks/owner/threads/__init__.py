@@ -1,4 +1,4 @@
-"""Write, read and delete the threads of a home. Pure. coordinator/apps/threads/model.py lists the rows.
+"""Write, read and delete the threads of a tenant. Pure. coordinator/apps/threads/model.py lists the rows.
 
 1. An event shares the write of what it reports: the acceptance of a turn, a step, a wait, or the turn's end. So a
    replay never repeats one, and none is lost with a cancelled or failed turn.

@@ -10,7 +10,7 @@ from __future__ import annotations
 from coordinator.api.v1.task_pb2 import Task, TaskSignal
 from coordinator.api.v1.thread_pb2 import ThreadEvent, TurnRow
 from worker_agent.tasks.owner import questions
-from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.threads import rows
 from worker_agent.tasks.owner.threads.transcript import ThreadEdit, Transcripts
 
@@ -21,14 +21,14 @@ class Answers:
     def __init__(self, transcripts: Transcripts) -> None:
         self._transcripts = transcripts
 
-    def on_signal(self, home: Home, task: Task, signal: TaskSignal) -> None:
+    def on_signal(self, tenant: Tenant, task: Task, signal: TaskSignal) -> None:
         """Close the approvals of the wait that a signal answers, if any. Call it before the task's row changes."""
         question = questions.find_unanswered(task, signal.name)
-        found = rows.find_turn(home, task) if question else None
+        found = rows.find_turn(tenant, task) if question else None
         if question is None or found is None or signal.name not in found.turn.approvals:
             return
         turn = found.turn
-        edit = self._transcripts.begin(home, found.head)
+        edit = self._transcripts.begin(tenant, found.head)
         for name in question.signals:  # Those of one `ctx.select` are alternatives.
             if name not in turn.approvals:
                 continue
@@ -44,7 +44,7 @@ class Answers:
         if answer.signal in turn.approvals:
             self._close(edit, turn, answer)
         elif answer.signal in turn.untaken_answers:
-            shown = rows.read_event(edit.home, edit.head.thread.id, turn.untaken_answers.pop(answer.signal))
+            shown = rows.read_event(edit.tenant, edit.head.thread.id, turn.untaken_answers.pop(answer.signal))
             if shown.value != answer.value:  # The wait's time was up, or a child had ended it, before the signal came.
                 answer.approval_id = shown.approval_id
                 self._transcripts.append(edit, answer, turn)

@@ -17,8 +17,8 @@ from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.features.tasks.waits import WAITS_MAX
 from worker_agent.tasks.owner import questions
 from worker_agent.tasks.owner.drafts import Draft
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.live import OwnerAttempt
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.threads import rows, summaries
 from worker_agent.tasks.owner.threads.answers import Answers
 from worker_agent.tasks.owner.threads.deletion import ThreadDeletion
@@ -69,7 +69,7 @@ _THREAD_FIELDS = {
 _SETTABLE_FIELDS = _TURN_FIELDS | _THREAD_FIELDS
 
 
-def check_changes(home: Home, task: Task, changes: Iterable[ThreadChange]) -> None:
+def check_changes(tenant: Tenant, task: Task, changes: Iterable[ThreadChange]) -> None:
     """Raise InvalidRequest unless a task may make some changes."""
     for change in changes:
         if change.thread:
@@ -77,7 +77,7 @@ def check_changes(home: Home, task: Task, changes: Iterable[ThreadChange]) -> No
             is_valid = change.deletes or change.event.type in _THREAD_FIELDS
         else:
             is_valid = change.event.type in _TURN_FIELDS
-        if not is_valid or not home.user:
+        if not is_valid or not tenant.user:
             raise InvalidRequest("the instance sent an invalid event for a thread")
         if change.event.type == "title":
             model.check_title(change.event.text)
@@ -87,7 +87,7 @@ def check_changes(home: Home, task: Task, changes: Iterable[ThreadChange]) -> No
             raise PayloadTooLarge(f"an event of a thread has {change.ByteSize()} bytes; use at most {EVENT_BYTES_MAX}")
         # A task without a thread sends events too, but only to keep its questions.
         if (change.thread or task.thread) and not change.deletes:
-            problem = rows.describe_fullness(home, ACCEPTED_SHARES)
+            problem = rows.describe_fullness(tenant, ACCEPTED_SHARES)
             if problem:
                 raise PayloadTooLarge(problem)
 
@@ -120,7 +120,7 @@ class ThreadChanges:
         """Store the changes of a running task, after it has added the output and the steps of the same write."""
         for change in changes:
             if change.deletes:
-                self._deletion.start(attempt.home, change.thread)
+                self._deletion.start(attempt.tenant, change.thread)
                 continue
             event = _settable_part(change.event)
             if change.thread:
@@ -135,37 +135,37 @@ class ThreadChanges:
         """Cancel the turns whose approvals are out of date after a write."""
         for change in changes:
             if change.event.type in ("approval", "answer"):
-                self._withdrawals.after_question(attempt.home, attempt.row)
+                self._withdrawals.after_question(attempt.tenant, attempt.row)
                 return
 
     def note_resident(self, attempt: OwnerAttempt, usage: TurnUsage) -> None:
         """Record that a resident program has answered an attempt's turn, with the tokens and cost that it has used."""
-        self._transcripts.note_resident(attempt.home, attempt.task, usage)
+        self._transcripts.note_resident(attempt.tenant, attempt.task, usage)
 
     def _change_thread(self, attempt: OwnerAttempt, thread: str, event: ThreadEvent) -> None:
         if event.type == "assistant":
             self._say(attempt, thread, event)
             return
-        home = attempt.home
-        head = rows.read_head(home, thread)
+        tenant = attempt.tenant
+        head = rows.read_head(tenant, thread)
         if head is None or head.is_deleting:
             return
         if event.type == "summary":
-            self._summaries.add(home, head, event, task=attempt.task)
+            self._summaries.add(tenant, head, event, task=attempt.task)
         elif event.type == "reset":
-            self._rewinds.reset_for(home, head, attempt.task)
+            self._rewinds.reset_for(tenant, head, attempt.task)
         elif event.type == "verdict":
-            self._refusals.add_verdict_for(home, head, attempt.task, event)
+            self._refusals.add_verdict_for(tenant, head, attempt.task, event)
         elif event.type == "refusal":
-            self._refusals.refuse_for(home, head, attempt.task)
+            self._refusals.refuse_for(tenant, head, attempt.task)
         elif event.type == "stop":
-            self._rewinds.stop_for(home, head, attempt.task)
+            self._rewinds.stop_for(tenant, head, attempt.task)
         else:
-            self._transcripts.set_title(home, head, model.check_title(event.text))
+            self._transcripts.set_title(tenant, head, model.check_title(event.text))
 
     def _say(self, attempt: OwnerAttempt, thread: str, message: ThreadEvent) -> None:
         """Append an assistant message or notice that a task posts unprompted. Create the thread if needed."""
-        edit = self._transcripts.begin_or_create(attempt.home, thread)
+        edit = self._transcripts.begin_or_create(attempt.tenant, thread)
         if edit.head.is_deleting:
             return
         message.turn = attempt.task.id
@@ -180,15 +180,15 @@ class ThreadChanges:
         self._transcripts.save(edit)
 
     def _add_to_turn(self, attempt: OwnerAttempt, event: ThreadEvent) -> None:
-        found = rows.find_turn(attempt.home, attempt.task)
+        found = rows.find_turn(attempt.tenant, attempt.task)
         if found is None:
             return
         turn = found.turn
-        edit = self._transcripts.begin(attempt.home, found.head)
+        edit = self._transcripts.begin(attempt.tenant, found.head)
 
         # Both end the message in progress. An "assistant" event only adds tool calls and attachments to its draft.
         if event.type in ("assistant", "approval"):
-            draft = draft_of(attempt.home, attempt.row, turn=turn, entry=attempt.entry)
+            draft = draft_of(attempt.tenant, attempt.row, turn=turn, entry=attempt.entry)
             message = event if event.type == "assistant" else ThreadEvent(type="assistant")
             message.text = draft.text()
             message.reasoning = draft.reasoning()

@@ -15,11 +15,11 @@ from coordinator.common.model.clock import Clock
 from coordinator.common.model.keys import THREAD_TOTALS_KEY
 from coordinator.features.blobs.reference import NAME_PREFIX
 from worker_agent.cluster.state.writes import Accept
-from worker_agent.tasks.owner.followers import Followers
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.rows import PAGE_BYTES
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
+from worker_agent.tasks.owner.subscribers import Subscribers
 from worker_agent.tasks.owner.threads import rows
 
 RETRY_MS = 200
@@ -36,81 +36,81 @@ class ThreadDeletion:
         *,
         table: TaskTable,
         timers: Timers,
-        followers: Followers,
-        cancel: Callable[[Home, TaskRow], None],
+        subscribers: Subscribers,
+        cancel: Callable[[Tenant, TaskRow], None],
     ) -> None:
         self._clock = clock
         self._table = table
         self._timers = timers
-        self._followers = followers
+        self._subscribers = subscribers
         self._cancel = cancel
 
-    def start(self, home: Home, thread: str) -> None:
+    def start(self, tenant: Tenant, thread: str) -> None:
         """Hide a thread, and leave a timer that calls `delete_page`."""
-        head = rows.read_head(home, thread)
+        head = rows.read_head(tenant, thread)
         if head is None or head.is_deleting:
             return
         head.is_deleting = True
-        home.put(model.HEAD + thread, head.SerializeToString())
-        home.put(model.recent_key(thread, head.updated_sequence), None)
-        self._followers.notify(home, rows.follower_key(thread))
-        self._continue_at(home, thread, 0)
+        tenant.put(model.HEAD + thread, head.SerializeToString())
+        tenant.put(model.recent_key(thread, head.updated_sequence), None)
+        self._subscribers.notify(tenant, rows.subscriber_key(thread))
+        self._continue_at(tenant, thread, 0)
 
-    def delete_page(self, home: Home, thread: str) -> int:
+    def delete_page(self, tenant: Tenant, thread: str) -> int:
         """Cancel a deleted thread's turns, and delete a page of its rows. Return the number of rows touched."""
-        head = rows.read_head(home, thread)
+        head = rows.read_head(tenant, thread)
         if head is None:
             return 0
         # Cancelling the first turn first would release the second.
         for task_id in [*(turn.id for turn in reversed(head.turns)), head.summary_task]:
-            row = self._table.row(home, task_id) if task_id else None
+            row = self._table.row(tenant, task_id) if task_id else None
             if row:
-                self._cancel(home, row)
+                self._cancel(tenant, row)
         is_running = any(turn.id in self._table.entries for turn in head.turns)
-        if is_running or not _delete_state(home, thread):
-            self._continue_at(home, thread, self._clock.wall_ms() + RETRY_MS)
+        if is_running or not _delete_state(tenant, thread):
+            self._continue_at(tenant, thread, self._clock.wall_ms() + RETRY_MS)
             return len(head.turns)
-        return self._delete_events(home, thread)
+        return self._delete_events(tenant, thread)
 
-    def _delete_events(self, home: Home, thread: str) -> int:
+    def _delete_events(self, tenant: Tenant, thread: str) -> int:
         prefix = f"{model.EVENTS}{thread}/"
-        totals = rows.read_totals(home)
+        totals = rows.read_totals(tenant)
         count = 0
         size_bytes = 0
-        for key in home.keys(prefix):
+        for key in tenant.keys(prefix):
             count += 1
-            size_bytes += model.row_bytes(key, home.get(key) or b"")
-            home.put(key, None)
+            size_bytes += model.row_bytes(key, tenant.get(key) or b"")
+            tenant.put(key, None)
             if size_bytes >= PAGE_BYTES:
                 break
         totals.rows -= count
         totals.bytes -= size_bytes
-        if home.keys(prefix, 1):
-            self._continue_at(home, thread, 0)
+        if tenant.keys(prefix, 1):
+            self._continue_at(tenant, thread, 0)
         else:
-            rewinds = home.get(model.REWINDS + thread)
+            rewinds = tenant.get(model.REWINDS + thread)
             if rewinds:
-                home.put(model.REWINDS + thread, None)
+                tenant.put(model.REWINDS + thread, None)
                 totals.rows -= 1
                 totals.bytes -= model.row_bytes(model.REWINDS + thread, rewinds)
-            home.put(model.HEAD + thread, None)
+            tenant.put(model.HEAD + thread, None)
             totals.rows -= rows.ROWS_PER_THREAD
             totals.bytes -= model.head_bytes(thread)
-        home.put(THREAD_TOTALS_KEY, totals.SerializeToString() or None)
+        tenant.put(THREAD_TOTALS_KEY, totals.SerializeToString() or None)
         return count
 
-    def _continue_at(self, home: Home, thread: str, at_ms: int) -> None:
-        self._timers.put(home, TimerKey(at_ms, TimerKind.THREAD_DELETION, thread))
+    def _continue_at(self, tenant: Tenant, thread: str, at_ms: int) -> None:
+        self._timers.put(tenant, TimerKey(at_ms, TimerKind.THREAD_DELETION, thread))
 
 
-def _delete_state(home: Home, thread: str) -> bool:
+def _delete_state(tenant: Tenant, thread: str) -> bool:
     """Delete some of a thread's state keys and blob names. Return whether none is left."""
     prefix = model.own_prefix(thread)
-    keys = home.keys(prefix, _PAGE_STATE_KEYS) + home.keys(NAME_PREFIX + prefix, _PAGE_STATE_KEYS)
+    keys = tenant.keys(prefix, _PAGE_STATE_KEYS) + tenant.keys(NAME_PREFIX + prefix, _PAGE_STATE_KEYS)
     if not keys:
         return True
-    verdict = home.evaluate([Mutation(key=key, delete=True) for key in keys])
+    verdict = tenant.evaluate([Mutation(key=key, delete=True) for key in keys])
     if not isinstance(verdict, Accept):
         return False
-    home.apply(verdict)
+    tenant.apply(verdict)
     return len(keys) < _PAGE_STATE_KEYS

@@ -20,9 +20,9 @@ from coordinator.apps.threads.spans import Coverage
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.scope import Scope
 from worker_agent.tasks.dispatcher.entries import Phase
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.rows import AFTER_HEX, PAGE_BYTES, PAGE_ROWS
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.threads import rows
 
 
@@ -32,58 +32,58 @@ class ThreadReader:
     def __init__(self, table: TaskTable) -> None:
         self._table = table
 
-    def find(self, home: Home, thread: str, scope: Scope) -> ThreadRow | None:
+    def find(self, tenant: Tenant, thread: str, scope: Scope) -> ThreadRow | None:
         """Return a thread, or None if there is none. Raises Refused if it exists, and the caller may not know of it."""
-        head = rows.read_head(home, model.check_thread_id(thread))
+        head = rows.read_head(tenant, model.check_thread_id(thread))
         if head is None or head.is_deleting:
             return None
         if not model.covers(scope, head.thread):
             raise model.not_found(thread)
         return head
 
-    def get(self, home: Home, thread: str, scope: Scope) -> ThreadRow:
+    def get(self, tenant: Tenant, thread: str, scope: Scope) -> ThreadRow:
         """Like `find`, but raise Refused if there is no such thread."""
-        head = self.find(home, thread, scope)
+        head = self.find(tenant, thread, scope)
         if head is None:
             raise model.not_found(thread)
         return head
 
-    def read(self, home: Home, wanted: ThreadRange, scope: Scope) -> ThreadPage:
+    def read(self, tenant: Tenant, wanted: ThreadRange, scope: Scope) -> ThreadPage:
         """Return a page of a thread. Raises Refused if there is no such thread, or InvalidRequest."""
         limit = _checked_limit(wanted.limit, model.PAGE_EVENTS_MAX)
-        head = self.get(home, wanted.thread, scope)
-        page = _read_events(home, head.thread, wanted, limit)
+        head = self.get(tenant, wanted.thread, scope)
+        page = _read_events(tenant, head.thread, wanted, limit)
         if scope.user is not None:
             hide_from_user(page.events)
         approval_positions = sorted(each for turn in head.turns for each in turn.approvals.values())
-        page.approvals.extend(rows.read_events(home, wanted.thread, approval_positions))
-        page.thread.CopyFrom(self.describe(home, head))
+        page.approvals.extend(rows.read_events(tenant, wanted.thread, approval_positions))
+        page.thread.CopyFrom(self.describe(tenant, head))
         return page
 
     def list_threads(
-        self, home: Home, wanted: ThreadListRange, scope: Scope, *, is_for_task: bool = False
+        self, tenant: Tenant, wanted: ThreadListRange, scope: Scope, *, is_for_task: bool = False
     ) -> ThreadList:
         """Return a page of threads. It is shorter than the limit if the caller may not know of some."""
         limit = _checked_limit(wanted.limit, PAGE_ROWS)
-        recent = home.scan_back(model.RECENT, model.RECENT + (wanted.start or AFTER_HEX), limit + 1)
+        recent = tenant.scan_back(model.RECENT, model.RECENT + (wanted.start or AFTER_HEX), limit + 1)
         page = ThreadList()
         for stored in recent[:limit]:
             sequence, _, thread = stored.key.removeprefix(model.RECENT).partition("/")
-            head = rows.read_head(home, thread)
+            head = rows.read_head(tenant, thread)
             if head and model.covers(scope, head.thread):
                 if is_for_task:
                     head.thread.title = rows.checked_title(head)
-                page.threads.append(self.describe(home, head))
+                page.threads.append(self.describe(tenant, head))
             if len(recent) > limit:
                 page.next = sequence
         return page
 
-    def describe(self, home: Home, head: ThreadRow) -> Thread:
+    def describe(self, tenant: Tenant, head: ThreadRow) -> Thread:
         """Return a thread with its unfinished turns."""
         thread = Thread()
         thread.CopyFrom(head.thread)
         for turn in head.turns:
-            row = self._table.row(home, turn.id)
+            row = self._table.row(tenant, turn.id)
             task = row.task if row else Task()
             thread.turns.add(
                 id=turn.id,
@@ -118,7 +118,7 @@ def hide_from_user(events: Iterable[ThreadEvent]) -> None:
             event.usage.ClearField("unpriced_calls")
 
 
-def _read_events(home: Home, thread: Thread, wanted: ThreadRange, limit: int) -> ThreadPage:
+def _read_events(tenant: Tenant, thread: Thread, wanted: ThreadRange, limit: int) -> ThreadPage:
     """Return a page with only its events, `summary` and `has_more`."""
     view = wanted.view or "all"
     if view not in get_args(model.View):
@@ -127,21 +127,21 @@ def _read_events(home: Home, thread: Thread, wanted: ThreadRange, limit: int) ->
     length = min(wanted.as_of or thread.length, thread.length)
     summary_position = wanted.summary if wanted.as_of else thread.last_summary
     if view == "history" and summary_position:
-        page.summary.CopyFrom(rows.read_event(home, thread.id, summary_position))
-    rewinds = rows.read_rewinds(home, thread)
+        page.summary.CopyFrom(rows.read_event(tenant, thread.id, summary_position))
+    rewinds = rows.read_rewinds(tenant, thread)
     if thread.last_rewind > length:
         rewinds = [each for each in rewinds if each.position <= length]
     coverage = Coverage(rewinds, page.summary)
-    refusals = rows.read_refusals(home, thread)
+    refusals = rows.read_refusals(tenant, thread)
 
     # Without `after`, read backwards, so that a page that is cut short has the newest events.
     is_backwards = not wanted.HasField("after")
     span = range(wanted.after + 1, min(wanted.before or length + 1, length + 1))
     positions = _positions_to_read(span, None if view == "all" else coverage, is_backwards=is_backwards)
     if is_backwards:
-        stored = rows.scan_events_back(home, thread.id, positions)
+        stored = rows.scan_events_back(tenant, thread.id, positions)
     else:
-        stored = ((each, rows.read_event(home, thread.id, each)) for each in positions)
+        stored = ((each, rows.read_event(tenant, thread.id, each)) for each in positions)
 
     events: list[ThreadEvent] = []
     size_bytes = 0

@@ -16,8 +16,8 @@ from coordinator.apps.threads import model
 from coordinator.apps.threads.spans import Coverage, index_entry
 from coordinator.common.model.errors import QueueFull, RefusalReason, Refused
 from worker_agent.common.conversation.history import tools_that_ran, unapproved_tools
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.threads import rows, summaries
 from worker_agent.tasks.owner.threads.transcript import Transcripts
 
@@ -34,36 +34,38 @@ INDEX_BYTES_MAX = 1 << 20
 class Rewinds:
     """Rewinds the threads of one shard. `cancel` cancels a task."""
 
-    def __init__(self, *, table: TaskTable, transcripts: Transcripts, cancel: Callable[[Home, TaskRow], None]) -> None:
+    def __init__(
+        self, *, table: TaskTable, transcripts: Transcripts, cancel: Callable[[Tenant, TaskRow], None]
+    ) -> None:
         self._table = table
         self._transcripts = transcripts
         self._cancel = cancel
 
-    def request(self, home: Home, head: ThreadRow, rewind: ThreadRewind, event_id: str) -> None:
+    def request(self, tenant: Tenant, head: ThreadRow, rewind: ThreadRewind, event_id: str) -> None:
         """Validate and apply a rewind that starts no turn, at most once per `event_id`. Raises like `check_rewind`."""
         model.check_id(event_id)
-        if event_id and any(each.id == event_id for each in rows.read_rewinds(home, head.thread)):
+        if event_id and any(each.id == event_id for each in rows.read_rewinds(tenant, head.thread)):
             return
-        problem = rows.describe_fullness(home, shares=1)
+        problem = rows.describe_fullness(tenant, shares=1)
         if problem:
             raise QueueFull(problem, is_user_limit=True)
-        check_rewind(home, head.thread.id, rewind)
-        self.apply(home, head.thread.id, rewind, event_id)
+        check_rewind(tenant, head.thread.id, rewind)
+        self.apply(tenant, head.thread.id, rewind, event_id)
 
-    def apply(self, home: Home, thread: str, rewind: ThreadRewind, event_id: str = "") -> None:
+    def apply(self, tenant: Tenant, thread: str, rewind: ThreadRewind, event_id: str = "") -> None:
         """Store a rewind that has passed `check_rewind`, and cancel the turns that it supersedes."""
-        head = rows.read_head(home, thread)
+        head = rows.read_head(tenant, thread)
         if head is None:  # A reset before the first message.
             return
         if rewind.is_reset:
             event = ThreadEvent(type="reset", id=event_id, covers=ThreadSpan(start=1))
-            self._store(home, head, event, list(head.turns))
+            self._store(tenant, head, event, list(head.turns))
             return
 
         start = rewind.position
-        later = _visible_from(home, head, start)
-        taker_id = self._taker_of(home, later)
-        last_summary = summaries.latest_before(home, head, start)
+        later = _visible_from(tenant, head, start)
+        taker_id = self._taker_of(tenant, later)
+        last_summary = summaries.latest_before(tenant, head, start)
         event = ThreadEvent(type="rewind", id=event_id, covers=ThreadSpan(start=start))
         superseded = []
         for each in later:
@@ -79,11 +81,11 @@ class Rewinds:
             head.thread.title = ""
             head.title_position = 0
         head.thread.last_summary = last_summary
-        self._store(home, head, event, [each for each in head.turns if each.position >= start or each.id == taker_id])
+        self._store(tenant, head, event, [each for each in head.turns if each.position >= start or each.id == taker_id])
 
-    def reset_for(self, home: Home, head: ThreadRow, task: Task) -> None:
+    def reset_for(self, tenant: Tenant, head: ThreadRow, task: Task) -> None:
         """Reset a thread at a task's request. If the task is one of its turns, keep that turn and the later ones."""
-        if head.thread.has_resident or _is_index_full(home, head.thread.id):
+        if head.thread.has_resident or _is_index_full(tenant, head.thread.id):
             return
         event = ThreadEvent(type="reset", turn=task.id, covers=ThreadSpan(start=1))
         turns = list(head.turns)
@@ -91,29 +93,29 @@ class Rewinds:
         if own:
             if own.superseded_by:
                 return
-            later = _visible_from(home, head, own.position)
+            later = _visible_from(tenant, head, own.position)
             kept = [each for each in later if each.turn_position >= own.position and each.type != "summary"]
             event.covers.kept.extend(each.position for each in kept)
             turns = [each for each in turns if each.position < own.position]
-        self._store(home, head, event, turns)
+        self._store(tenant, head, event, turns)
 
-    def stop_for(self, home: Home, head: ThreadRow, task: Task) -> None:
+    def stop_for(self, tenant: Tenant, head: ThreadRow, task: Task) -> None:
         """Cancel a thread's turns at a task's request. If the task is one of them, cancel only the earlier ones."""
-        self._cancel_turns(home, list(takewhile(lambda turn: turn.id != task.id, head.turns)))
+        self._cancel_turns(tenant, list(takewhile(lambda turn: turn.id != task.id, head.turns)))
 
-    def _taker_of(self, home: Home, later: Sequence[ThreadEvent]) -> str | None:
+    def _taker_of(self, tenant: Tenant, later: Sequence[ThreadEvent]) -> str | None:
         """Return the id of the turn that has taken the message `later[0]`, and so has answered it too, or None."""
         turn_id = later[0].turn
         for event in later:
             if event.type == "end" and event.turn == turn_id:
                 return event.taker or None
-        row = self._table.row(home, turn_id)
+        row = self._table.row(tenant, turn_id)
         return row.task.taker_id if row and row.task.taker_id else None
 
-    def _store(self, home: Home, head: ThreadRow, event: ThreadEvent, turns: list[TurnRow]) -> None:
+    def _store(self, tenant: Tenant, head: ThreadRow, event: ThreadEvent, turns: list[TurnRow]) -> None:
         """Append a rewind or a reset, and cancel the unfinished turns that it supersedes."""
         thread = head.thread
-        edit = self._transcripts.begin(home, head)
+        edit = self._transcripts.begin(tenant, head)
         event.covers.end = thread.length + 1
         position = self._transcripts.append(edit, event)
         edit.add_to_index(RewindsRow(events=[index_entry(event)]))
@@ -127,46 +129,46 @@ class Rewinds:
             turn.superseded_by = turn.superseded_by or position
             turn.approvals.clear()
         self._transcripts.save(edit)
-        self._cancel_turns(home, turns)
+        self._cancel_turns(tenant, turns)
 
-    def _cancel_turns(self, home: Home, turns: list[TurnRow]) -> None:
+    def _cancel_turns(self, tenant: Tenant, turns: list[TurnRow]) -> None:
         for turn in reversed(turns):  # Cancelling the first one first would release the second.
-            row = self._table.row(home, turn.id)
+            row = self._table.row(tenant, turn.id)
             if row:
                 del row.task.questions[:]  # It may take a moment to stop, and must accept no answer meanwhile.
-                self._cancel(home, row)
+                self._cancel(tenant, row)
 
 
-def check_rewind(home: Home, thread: str, rewind: ThreadRewind) -> None:
+def check_rewind(tenant: Tenant, thread: str, rewind: ThreadRewind) -> None:
     """Raise Refused or InvalidRequest unless a thread can be rewound as asked."""
-    head = rows.read_head(home, thread)
+    head = rows.read_head(tenant, thread)
     if head is None:
         if rewind.is_reset:
             return
         raise model.not_found(thread)
     if head.thread.has_resident:
         raise model.has_resident(thread)
-    if _is_index_full(home, thread):
+    if _is_index_full(tenant, thread):
         raise Refused(RefusalReason.PRECONDITION, f"thread {thread!r} has been rewound too often; use a new thread")
     if rewind.HasField("seen") and not head.thread.last_posted <= rewind.seen <= head.thread.length:
         problem = f"thread {thread!r} has changed since position {rewind.seen}; load it again"
         raise Refused(RefusalReason.PRECONDITION, problem)
     if rewind.is_reset:
         return
-    if rows.read_event(home, thread, rewind.position).type != "user":
+    if rows.read_event(tenant, thread, rewind.position).type != "user":
         raise model.no_message_at(thread, rewind.position)
-    if Coverage(rows.read_rewinds(home, head.thread)).superseded_by(rewind.position):
+    if Coverage(rows.read_rewinds(tenant, head.thread)).superseded_by(rewind.position):
         problem = f"the message at position {rewind.position} of thread {thread!r} is superseded; load the thread again"
         raise Refused(RefusalReason.PRECONDITION, problem)
 
 
-def _visible_from(home: Home, head: ThreadRow, position: int) -> list[ThreadEvent]:
+def _visible_from(tenant: Tenant, head: ThreadRow, position: int) -> list[ThreadEvent]:
     """Return the events from a position on that are not superseded, within the `EXAMINED_` limits."""
-    positions = Coverage(rows.read_rewinds(home, head.thread)).uncovered(position, head.thread.length + 1)
+    positions = Coverage(rows.read_rewinds(tenant, head.thread)).uncovered(position, head.thread.length + 1)
     events = []
     size_bytes = 0
     for each in islice(positions, EXAMINED_EVENTS_MAX):
-        event = rows.read_event(home, head.thread.id, each)
+        event = rows.read_event(tenant, head.thread.id, each)
         if not event.superseded_by:
             events.append(event)
         size_bytes += event.ByteSize()
@@ -175,5 +177,5 @@ def _visible_from(home: Home, head: ThreadRow, position: int) -> list[ThreadEven
     return events
 
 
-def _is_index_full(home: Home, thread: str) -> bool:
-    return len(home.get(model.REWINDS + thread) or b"") >= INDEX_BYTES_MAX
+def _is_index_full(tenant: Tenant, thread: str) -> bool:
+    return len(tenant.get(model.REWINDS + thread) or b"") >= INDEX_BYTES_MAX

@@ -9,8 +9,8 @@ from coordinator.api.v1.task_pb2 import Task
 from coordinator.api.v1.thread_pb2 import RewindsRow, Thread, ThreadEvent, ThreadRow, ThreadTotals, TurnRow
 from coordinator.apps.threads import model
 from coordinator.common.model.keys import THREAD_TOTALS_KEY
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.rows import PAGE_BYTES
+from worker_agent.tasks.owner.store.tenant import Tenant
 
 ROWS_PER_THREAD = 2
 """The number of rows that a thread has besides its events: its `ThreadRow`, and its entry among the recent threads."""
@@ -24,30 +24,30 @@ class OpenTurn(NamedTuple):
     turn: TurnRow
 
 
-def follower_key(thread: str) -> str:
-    """Return the key under which `Followers` registers a thread's subscribers. It never equals a task id."""
+def subscriber_key(thread: str) -> str:
+    """Return the key under which `Subscribers` registers a thread's subscribers. It never equals a task id."""
     return f"/{thread}"
 
 
-def read_head(home: Home, thread: str) -> ThreadRow | None:
+def read_head(tenant: Tenant, thread: str) -> ThreadRow | None:
     """Return a thread's row, even if it is being deleted."""
-    if home.generation.is_erasing:
+    if tenant.generation.is_erasing:
         return None
-    value = home.get(model.HEAD + thread)
+    value = tenant.get(model.HEAD + thread)
     return ThreadRow.FromString(value) if value else None
 
 
-def read_totals(home: Home) -> ThreadTotals:
-    """Return the number and the size of the rows of all of a home's threads."""
-    return ThreadTotals.FromString(home.get(THREAD_TOTALS_KEY) or b"")
+def read_totals(tenant: Tenant) -> ThreadTotals:
+    """Return the number and the size of the rows of all of a tenant's threads."""
+    return ThreadTotals.FromString(tenant.get(THREAD_TOTALS_KEY) or b"")
 
 
-def read_event(home: Home, thread: str, position: int) -> ThreadEvent:
+def read_event(tenant: Tenant, thread: str, position: int) -> ThreadEvent:
     """Return one event, which is empty if there is none."""
-    return ThreadEvent.FromString(home.get(model.event_key(thread, position)) or b"")
+    return ThreadEvent.FromString(tenant.get(model.event_key(thread, position)) or b"")
 
 
-def scan_events_back(home: Home, thread: str, positions: Iterable[int]) -> Iterator[tuple[int, ThreadEvent]]:
+def scan_events_back(tenant: Tenant, thread: str, positions: Iterable[int]) -> Iterator[tuple[int, ThreadEvent]]:
     """Yield descending positions with what `read_event` would return, but read many rows with one statement."""
     prefix = f"{model.EVENTS}{thread}/"
     scanned: dict[str, bytes] = {}
@@ -57,30 +57,30 @@ def scan_events_back(home: Home, thread: str, positions: Iterable[int]) -> Itera
         if key not in scanned:
             # Start small, because the caller may want only one event, or a few large ones may fill its page.
             count = min(2 * count, SCAN_ROWS_MAX)
-            scanned = dict(home.scan_back(prefix, model.event_key(thread, position + 1), count))
+            scanned = dict(tenant.scan_back(prefix, model.event_key(thread, position + 1), count))
         yield position, ThreadEvent.FromString(scanned.get(key, b""))
 
 
-def read_rewinds(home: Home, thread: Thread) -> Sequence[ThreadEvent]:
+def read_rewinds(tenant: Tenant, thread: Thread) -> Sequence[ThreadEvent]:
     """Return the index of a thread's rewinds and resets, oldest first."""
     if not thread.last_rewind:
         return []
-    return RewindsRow.FromString(home.get(model.REWINDS + thread.id) or b"").events
+    return RewindsRow.FromString(tenant.get(model.REWINDS + thread.id) or b"").events
 
 
-def read_refusals(home: Home, thread: Thread) -> Mapping[int, int]:
+def read_refusals(tenant: Tenant, thread: Thread) -> Mapping[int, int]:
     """Return a map from the position of each refused turn in a thread to the position of its `refusal` event."""
     if not thread.last_refusal:
         return {}
-    return RewindsRow.FromString(home.get(model.REWINDS + thread.id) or b"").refusals
+    return RewindsRow.FromString(tenant.get(model.REWINDS + thread.id) or b"").refusals
 
 
-def read_events(home: Home, thread: str, positions: Iterable[int]) -> list[ThreadEvent]:
+def read_events(tenant: Tenant, thread: str, positions: Iterable[int]) -> list[ThreadEvent]:
     """Return the events at some positions, in that order, until they fill a page."""
     events = []
     size_bytes = 0
     for position in positions:
-        event = read_event(home, thread, position)
+        event = read_event(tenant, thread, position)
         events.append(event)
         size_bytes += event.ByteSize()
         if size_bytes >= PAGE_BYTES:
@@ -88,9 +88,9 @@ def read_events(home: Home, thread: str, positions: Iterable[int]) -> list[Threa
     return events
 
 
-def find_turn(home: Home, task: Task) -> OpenTurn | None:
+def find_turn(tenant: Tenant, task: Task) -> OpenTurn | None:
     """Return the row of a task's thread and the task's entry in it, or None if the task ended or the thread is gone."""
-    head = read_head(home, task.thread)
+    head = read_head(tenant, task.thread)
     if head is None:
         return None
     for turn in head.turns:
@@ -105,22 +105,22 @@ def checked_title(head: ThreadRow) -> str:
     return "" if is_unchecked else head.thread.title
 
 
-def has_turn(home: Home, task: Task) -> bool:
+def has_turn(tenant: Tenant, task: Task) -> bool:
     """Return False if a task's thread has been deleted since it was accepted."""
-    head = read_head(home, task.thread)
+    head = read_head(tenant, task.thread)
     # A thread with a higher sequence number is a new one with the same id.
     return head is not None and not head.is_deleting and head.sequence <= task.sequence
 
 
-def is_withdrawn(home: Home, task: Task) -> bool:
+def is_withdrawn(tenant: Tenant, task: Task) -> bool:
     """Return whether a later message has withdrawn the approval of a turn that has not stopped yet."""
-    found = find_turn(home, task) if task.thread else None
+    found = find_turn(tenant, task) if task.thread else None
     return found is not None and found.turn.is_withdrawn
 
 
-def open_approval(home: Home, task: Task, signal: str) -> str:
+def open_approval(tenant: Tenant, task: Task, signal: str) -> str:
     """Return the id of a task's open approval for a signal, or ""."""
-    found = find_turn(home, task) if task.thread else None
+    found = find_turn(tenant, task) if task.thread else None
     if found is None or signal not in found.turn.approvals:
         return ""
     return event_id(task.id, found.turn.approvals[signal])
@@ -136,13 +136,13 @@ def draft_id(turn: TurnRow) -> str:
     return f"{turn.id}.m{turn.last_message}"
 
 
-def describe_fullness(home: Home, shares: int) -> str:
+def describe_fullness(tenant: Tenant, shares: int) -> str:
     """Return an error message if a user's threads hold at least `shares` times state.user_bytes_max, or else ""."""
-    used_bytes = read_totals(home).bytes
-    bytes_max = home.shard.state.state_settings.user_bytes_max
+    used_bytes = read_totals(tenant).bytes
+    bytes_max = tenant.shard.state.state_settings.user_bytes_max
     if used_bytes < shares * bytes_max:
         return ""
     return (
-        f"the threads of user {home.user!r} hold {used_bytes} bytes, and the limit is {bytes_max} "
+        f"the threads of user {tenant.user!r} hold {used_bytes} bytes, and the limit is {bytes_max} "
         "(state.user_bytes_max); delete some"
     )

@@ -21,8 +21,8 @@ from coordinator.features.tasks.model import FINAL_STATES, summary_task_name
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.outbox import Outbox
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.threads import rows
 from worker_agent.tasks.owner.threads.transcript import ThreadEdit, Transcripts
 
@@ -40,14 +40,14 @@ class Summaries:
         self._outbox = outbox
         self._transcripts = transcripts
 
-    def add(self, home: Home, head: ThreadRow, summary: ThreadEvent, *, task: Task) -> None:
+    def add(self, tenant: Tenant, head: ThreadRow, summary: ThreadEvent, *, task: Task) -> None:
         """Store a summary, unless a change of the thread, such as a rewind or another summary, has invalidated it.
 
         `summary.position` is the length of the thread at the time when `task` read it.
         """
-        if not _still_fits(home, head, summary, task):
+        if not _still_fits(tenant, head, summary, task):
             return
-        edit = self._transcripts.begin(home, head)
+        edit = self._transcripts.begin(tenant, head)
         summary.turn = task.id
         head.thread.last_summary = self._transcripts.append(edit, summary)
         for turn in head.turns:  # They have read the history that this has shortened.
@@ -64,7 +64,7 @@ class Summaries:
             return
         if head.is_deleting or turn.superseded_by:
             return
-        previous = self._table.row(edit.home, head.summary_task) if head.summary_task else None
+        previous = self._table.row(edit.tenant, head.summary_task) if head.summary_task else None
         if previous is None or previous.task.state == lifecycle.SUCCEEDED:
             head.summary_failures = 0
         elif previous.task.state in FINAL_STATES:
@@ -77,14 +77,14 @@ class Summaries:
 
         submission = TaskSubmission(
             name=name,
-            user=edit.home.user,
+            user=edit.tenant.user,
             arguments=json.dumps({**json.loads(turn.summary_arguments), "thread": head.thread.id}),
             idempotency_key=f"{SYSTEM_PREFIX}summary/{head.sequence}/{head.thread.length}",
             is_committed=True,
         )
         submission.id = self._context.new_task_id(submission)
         head.summary_task = submission.id
-        self._outbox.post(edit.home, OutboxMessage(submission=submission))
+        self._outbox.post(edit.tenant, OutboxMessage(submission=submission))
 
 
 def check_arguments(text: str) -> None:
@@ -97,18 +97,18 @@ def check_arguments(text: str) -> None:
         raise InvalidRequest(f"invalid arguments {text[:100]!r} for the summary task; use a small JSON object")
 
 
-def latest_before(home: Home, head: ThreadRow, position: int) -> int:
+def latest_before(tenant: Tenant, head: ThreadRow, position: int) -> int:
     """Return the position of the latest valid summary that summarizes only events before `position`, or 0."""
     latest = head.thread.last_summary
     while latest:
-        summary = rows.read_event(home, head.thread.id, latest)
+        summary = rows.read_event(tenant, head.thread.id, latest)
         if summary.covers.end <= position:
             break
         latest = summary.previous_summary
     return latest
 
 
-def _still_fits(home: Home, head: ThreadRow, summary: ThreadEvent, task: Task) -> bool:
+def _still_fits(tenant: Tenant, head: ThreadRow, summary: ThreadEvent, task: Task) -> bool:
     span = summary.covers
     read_length = summary.position
     if head.sequence > task.sequence:  # The thread is newer than the task, so that may have read a deleted one.
@@ -119,7 +119,7 @@ def _still_fits(home: Home, head: ThreadRow, summary: ThreadEvent, task: Task) -
         return False
     if list(span.kept) != sorted({each for each in span.kept if 0 < each < span.end}):
         return False
-    for rewind in reversed(rows.read_rewinds(home, head.thread)):
+    for rewind in reversed(rows.read_rewinds(tenant, head.thread)):
         if rewind.position <= read_length:
             break
         if rewind.covers.start < span.end:

@@ -15,36 +15,36 @@ from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, Que
 from coordinator.common.model.keys import SYSTEM_PREFIX, THREAD_TOTALS_KEY
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.drafts import Draft, without_spaces
-from worker_agent.tasks.owner.followers import Followers
 from worker_agent.tasks.owner.outbox import Outbox
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.sequences import Sequences
+from worker_agent.tasks.owner.store.tenant import Tenant
+from worker_agent.tasks.owner.subscribers import Subscribers
 from worker_agent.tasks.owner.threads import rows
 
 
 class ThreadEdit:
     """One change of a thread, between `Transcripts.begin` and `Transcripts.save`."""
 
-    def __init__(self, home: Home, head: ThreadRow, now_ms: int) -> None:
-        self.home = home
+    def __init__(self, tenant: Tenant, head: ThreadRow, now_ms: int) -> None:
+        self.tenant = tenant
         self.head = head
         self.now_ms = now_ms
-        self.totals = rows.read_totals(home)
+        self.totals = rows.read_totals(tenant)
 
     def replace_event(self, event: ThreadEvent) -> None:
         """Store an event again, at its own position."""
         key = model.event_key(self.head.thread.id, event.position)
         value = event.SerializeToString()
-        self.totals.bytes += len(value) - len(self.home.get(key) or b"")
-        self.home.put(key, value)
+        self.totals.bytes += len(value) - len(self.tenant.get(key) or b"")
+        self.tenant.put(key, value)
 
     def add_to_index(self, entry: RewindsRow) -> None:
         """Add to the thread's index of rewinds and refusals."""
         key = model.REWINDS + self.head.thread.id
-        old = self.home.get(key) or b""
+        old = self.tenant.get(key) or b""
         # Serialized messages merge by concatenation, so the earlier entries need no parsing.
         new = old + entry.SerializeToString()
-        self.home.put(key, new)
+        self.tenant.put(key, new)
         if old:
             self.totals.bytes += len(new) - len(old)
         else:
@@ -55,75 +55,77 @@ class ThreadEdit:
 class Transcripts:
     """Writes the threads of one shard."""
 
-    def __init__(self, context: OwnerContext, *, sequences: Sequences, outbox: Outbox, followers: Followers) -> None:
+    def __init__(
+        self, context: OwnerContext, *, sequences: Sequences, outbox: Outbox, subscribers: Subscribers
+    ) -> None:
         self._context = context
         self._sequences = sequences
         self._outbox = outbox
-        self._followers = followers
+        self._subscribers = subscribers
 
-    def begin(self, home: Home, head: ThreadRow) -> ThreadEdit:
+    def begin(self, tenant: Tenant, head: ThreadRow) -> ThreadEdit:
         """Start to change a thread whose head has just been read."""
-        return ThreadEdit(home, head, self._context.clock.wall_ms())
+        return ThreadEdit(tenant, head, self._context.clock.wall_ms())
 
-    def begin_or_create(self, home: Home, thread: str) -> ThreadEdit:
+    def begin_or_create(self, tenant: Tenant, thread: str) -> ThreadEdit:
         """Start to change a thread that may not exist yet."""
-        head = rows.read_head(home, thread)
+        head = rows.read_head(tenant, thread)
         if head:
-            return self.begin(home, head)
+            return self.begin(tenant, head)
         now_ms = self._context.clock.wall_ms()
-        edit = ThreadEdit(home, ThreadRow(thread=Thread(id=thread, created_unix_ms=now_ms)), now_ms)
+        edit = ThreadEdit(tenant, ThreadRow(thread=Thread(id=thread, created_unix_ms=now_ms)), now_ms)
         edit.totals.rows += rows.ROWS_PER_THREAD
         edit.totals.bytes += model.head_bytes(thread)
         return edit
 
     def save(self, edit: ThreadEdit) -> None:
-        """Store the thread's own row, and tell its followers."""
+        """Store the thread's own row, and tell its subscribers."""
         thread_id = edit.head.thread.id
-        edit.home.put(model.HEAD + thread_id, edit.head.SerializeToString())
-        edit.home.put(THREAD_TOTALS_KEY, edit.totals.SerializeToString())
-        self._followers.notify(edit.home, rows.follower_key(thread_id))
+        edit.tenant.put(model.HEAD + thread_id, edit.head.SerializeToString())
+        edit.tenant.put(THREAD_TOTALS_KEY, edit.totals.SerializeToString())
+        self._subscribers.notify(edit.tenant, rows.subscriber_key(thread_id))
 
     def touch(self, edit: ThreadEdit, title: str) -> None:
         """Before a message is posted, move the thread to the top of the list, and give it a title if it has none."""
         head = edit.head
         thread = head.thread
         if head.updated_sequence:
-            edit.home.put(model.recent_key(thread.id, head.updated_sequence), None)
+            edit.tenant.put(model.recent_key(thread.id, head.updated_sequence), None)
         head.updated_sequence = self._sequences.next(edit.now_ms)
         thread.updated_unix_ms = edit.now_ms
-        edit.home.put(model.recent_key(thread.id, head.updated_sequence), b"")
+        edit.tenant.put(model.recent_key(thread.id, head.updated_sequence), b"")
         if not thread.title:
             thread.title = title_from(title)
             head.title_position = thread.length + 1
 
-    def set_title(self, home: Home, head: ThreadRow, title: str) -> None:
+    def set_title(self, tenant: Tenant, head: ThreadRow, title: str) -> None:
         """Change the title of a thread whose head has just been read."""
         head.thread.title = title
         head.title_position = 0
-        self.save(self.begin(home, head))
+        self.save(self.begin(tenant, head))
 
-    def add_heard(self, home: Home, head: ThreadRow, heard: ThreadHeard) -> None:
+    def add_heard(self, tenant: Tenant, head: ThreadRow, heard: ThreadHeard) -> None:
         """Store how much of a spoken reply a voice caller has heard. Raises InvalidRequest or QueueFull.
 
         The reply's turn may have ended already.
         """
         if heard.ByteSize() > model.MESSAGE_BYTES_MAX:
             raise PayloadTooLarge(f"the text that was heard exceeds {model.MESSAGE_BYTES_MAX} bytes; send less")
-        problem = rows.describe_fullness(home, shares=1)
+        problem = rows.describe_fullness(tenant, shares=1)
         if problem:
             raise QueueFull(problem, is_user_limit=True)
-        first = rows.read_event(home, head.thread.id, heard.position)
+        first = rows.read_event(tenant, head.thread.id, heard.position)
         if first.type not in ("user", "assistant", "notice") or first.turn_position != heard.position:
             raise InvalidRequest(f"no turn of thread {head.thread.id!r} starts at position {heard.position}")
-        if Coverage(rows.read_rewinds(home, head.thread)).superseded_by(heard.position):
+        if Coverage(rows.read_rewinds(tenant, head.thread)).superseded_by(heard.position):
             return
-        edit = self.begin(home, head)
+        edit = self.begin(tenant, head)
         self.append(edit, ThreadEvent(type="heard", text=heard.text), TurnRow(id=first.turn, position=heard.position))
         self.save(edit)
 
-    def note_resident(self, home: Home, task: Task, usage: TurnUsage) -> None:
+    def note_resident(self, tenant: Tenant, task: Task, usage: TurnUsage) -> None:
         """Record that a resident program has answered a turn, and add its tokens and cost to the turn's usage."""
-        found = rows.find_turn(home, task)
+        found = rows.find_turn(tenant, task)
         if found is None:
             return
         has_usage = usage != TurnUsage()
@@ -135,7 +137,7 @@ class Transcripts:
             total.unpriced_calls += usage.unpriced_calls
         if has_usage or not found.head.thread.has_resident:
             found.head.thread.has_resident = True
-            self.save(self.begin(home, found.head))
+            self.save(self.begin(tenant, found.head))
 
     def append(self, edit: ThreadEdit, event: ThreadEvent, turn: TurnRow | None = None, *, is_sent: bool = True) -> int:
         """Store an event, and return its position. One that is part of no turn may name its task in `event.turn`.
@@ -156,13 +158,13 @@ class Transcripts:
 
         key = model.event_key(thread.id, event.position)
         value = event.SerializeToString()
-        edit.home.put(key, value)
+        edit.tenant.put(key, value)
         edit.totals.rows += 1
         edit.totals.bytes += model.row_bytes(key, value)
 
         delivery_task = self._context.delivery_tasks.get(thread.id)
         if is_sent and delivery_task and not event.superseded_by and _is_for_user(event):
-            self.deliver(edit.home, delivery_task, {"position": event.position, "event_id": event.id})
+            self.deliver(edit.tenant, delivery_task, {"position": event.position, "event_id": event.id})
         return event.position
 
     def append_message(
@@ -177,19 +179,19 @@ class Transcripts:
         turn.stored_chars += len(without_spaces(message.text))
         return True
 
-    def deliver(self, home: Home, task_name: str, fields: Mapping[str, object]) -> None:
+    def deliver(self, tenant: Tenant, task_name: str, fields: Mapping[str, object]) -> None:
         """Submit a channel's delivery task in the current write, once for these arguments."""
         arguments = msgspec.json.encode(fields).decode()
         submission = TaskSubmission(
             name=task_name,
-            user=home.user,
+            user=tenant.user,
             arguments=arguments,
             idempotency_key=f"{SYSTEM_PREFIX}{arguments}",
             deadline_s=model.CHANNEL_DEADLINE_S,
             is_committed=True,
         )
         submission.id = self._context.new_task_id(submission)
-        self._outbox.post(home, OutboxMessage(submission=submission))
+        self._outbox.post(tenant, OutboxMessage(submission=submission))
 
 
 def title_from(text: str) -> str:

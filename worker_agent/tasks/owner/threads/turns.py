@@ -26,9 +26,9 @@ from worker_agent.cluster.state.writes import Accept, Refuse
 from worker_agent.tasks.owner import drafts
 from worker_agent.tasks.owner.drafts import Draft
 from worker_agent.tasks.owner.store import journal
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt
 from worker_agent.tasks.owner.store.rows import STEPS
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.threads import rows
 from worker_agent.tasks.owner.threads.refusals import Refusals
 from worker_agent.tasks.owner.threads.summaries import Summaries
@@ -49,14 +49,20 @@ class Turns:
         self._refusals = refusals
 
     def begin(
-        self, home: Home, row: TaskRow, message: ThreadEvent, *, replaces: int = 0, control: ControlKind | None = None
+        self,
+        tenant: Tenant,
+        row: TaskRow,
+        message: ThreadEvent,
+        *,
+        replaces: int = 0,
+        control: ControlKind | None = None,
     ) -> None:
         """Store the message of a task that has passed `check_post`, and has its sequence number.
 
         `replaces` is the position of the message that it edits or regenerates, or 0.
         """
         task = row.task
-        edit = self._transcripts.begin_or_create(home, task.thread)
+        edit = self._transcripts.begin_or_create(tenant, task.thread)
         head = edit.head
         head.sequence = head.sequence or task.sequence
         head.thread.task = head.thread.task or task.name
@@ -77,12 +83,12 @@ class Turns:
             self._refusals.keep_verdict(edit, turn, event, replaces=replaces, task=task.name)
         self._transcripts.save(edit)
 
-    def reopen(self, home: Home, task: Task) -> None:
+    def reopen(self, tenant: Tenant, task: Task) -> None:
         """Let a dead letter that is redriven write to its thread again."""
-        if not rows.has_turn(home, task):
+        if not rows.has_turn(tenant, task):
             return
-        edit = self._transcripts.begin_or_create(home, task.thread)
-        coverage = Coverage(rows.read_rewinds(home, edit.head.thread))
+        edit = self._transcripts.begin_or_create(tenant, task.thread)
+        coverage = Coverage(rows.read_rewinds(tenant, edit.head.thread))
         edit.head.turns.add(
             id=task.id,
             position=task.thread_position,
@@ -92,19 +98,19 @@ class Turns:
         )
         self._transcripts.save(edit)
 
-    def end(self, home: Home, row: TaskRow, entry: LiveTask | None) -> None:
+    def end(self, tenant: Tenant, row: TaskRow, entry: LiveTask | None) -> None:
         """Close a finished task's turn: store its remaining streamed text, any string result, and the `end` event."""
         task = row.task
-        found = rows.find_turn(home, task)
+        found = rows.find_turn(tenant, task)
         if found is None:
             return
         turn = found.turn
-        edit = self._transcripts.begin(home, found.head)
+        edit = self._transcripts.begin(tenant, found.head)
         if task.taker_id:  # The answer is part of the turn that took it.
             draft = Draft(rows.draft_id(turn), 0)
         else:
-            draft = draft_of(home, row, turn=turn, entry=entry)
-        message = _last_message(home, task, turn=turn, draft=draft)
+            draft = draft_of(tenant, row, turn=turn, entry=entry)
+        message = _last_message(tenant, task, turn=turn, draft=draft)
         # Whoever has stopped a turn does not want half of its reply afterwards.
         is_stopped = task.state == TASK_STATE_CANCELLED
         self._transcripts.append_message(edit, message, turn=turn, draft=draft, is_sent=not is_stopped)
@@ -123,7 +129,7 @@ class Turns:
             elapsed_ms=max(0, edit.now_ms - task.submitted_unix_ms),
         )
         if turn.open_calls and turn.reported_steps:
-            end.step_names.extend(_finished_steps(home, row, after=turn.reported_steps))
+            end.step_names.extend(_finished_steps(tenant, row, after=turn.reported_steps))
         if task.tokens or task.cost_usd or task.unpriced_calls or turn.HasField("resident_usage"):
             end.usage.tokens = task.tokens + turn.resident_usage.tokens
             end.usage.output_tokens = task.output_tokens + turn.resident_usage.output_tokens
@@ -136,7 +142,7 @@ class Turns:
         self._transcripts.save(edit)
 
 
-def check_post(home: Home, head: ThreadRow | None, submission: TaskSubmission) -> Accept | None:
+def check_post(tenant: Tenant, head: ThreadRow | None, submission: TaskSubmission) -> Accept | None:
     """Check that a thread has room for a turn, and return the write that keeps its attachments, if it has any.
 
     Raises:
@@ -148,7 +154,7 @@ def check_post(home: Home, head: ThreadRow | None, submission: TaskSubmission) -
     if head and len(head.turns) >= model.OPEN_TURNS_MAX:
         problem = f"thread {thread!r} has {len(head.turns)} unfinished turns; wait for them, or stop them"
         raise QueueFull(problem, is_user_limit=True)
-    problem = rows.describe_fullness(home, shares=1)
+    problem = rows.describe_fullness(tenant, shares=1)
     if problem:
         raise QueueFull(problem, is_user_limit=True)
 
@@ -159,7 +165,7 @@ def check_post(home: Home, head: ThreadRow | None, submission: TaskSubmission) -
             names[model.attachment_key(thread, blob)] = str(blob).encode()
     if not names:
         return None
-    verdict = home.evaluate([Mutation(key=key, put=value) for key, value in names.items()])
+    verdict = tenant.evaluate([Mutation(key=key, put=value) for key, value in names.items()])
     if isinstance(verdict, Accept):
         return verdict
     if isinstance(verdict, Refuse):
@@ -167,12 +173,12 @@ def check_post(home: Home, head: ThreadRow | None, submission: TaskSubmission) -
     raise Overloaded("the user's state is busy; try again", retry_after_s=0.1)
 
 
-def draft_of(home: Home, row: TaskRow, *, turn: TurnRow, entry: LiveTask | None) -> Draft:
+def draft_of(tenant: Tenant, row: TaskRow, *, turn: TurnRow, entry: LiveTask | None) -> Draft:
     """Return a turn's message in progress. It is built from the task's output, unless `entry` has it cached."""
     if entry and entry.draft:
         return entry.draft
     draft = Draft(rows.draft_id(turn), turn.stored_outputs)
-    while page := journal.read_outputs(home, row, after=draft.end):
+    while page := journal.read_outputs(tenant, row, after=draft.end):
         draft.add(page)
     if entry:
         if entry.attempt:
@@ -185,27 +191,27 @@ def add_to_draft(attempt: OwnerAttempt, outputs: Iterable[JournalEntry]) -> None
     """Add to a running turn's draft. Call it before the outputs join `attempt.unsaved`, or they count twice."""
     draft = attempt.entry.draft
     if draft is None:
-        found = rows.find_turn(attempt.home, attempt.task)
+        found = rows.find_turn(attempt.tenant, attempt.task)
         if found is None:
             return
-        draft = draft_of(attempt.home, attempt.row, turn=found.turn, entry=attempt.entry)
+        draft = draft_of(attempt.tenant, attempt.row, turn=found.turn, entry=attempt.entry)
     draft.add(outputs)
 
 
-def _last_message(home: Home, task: Task, *, turn: TurnRow, draft: Draft) -> ThreadEvent:
+def _last_message(tenant: Tenant, task: Task, *, turn: TurnRow, draft: Draft) -> ThreadEvent:
     """Return a finished turn's last message: its draft, and any returned text that it has not already streamed."""
     message = ThreadEvent(type="assistant", text=draft.text(), reasoning=draft.reasoning())
     returned = _returned_text(task)
     if returned:
-        previous = rows.read_event(home, task.thread, turn.last_message).text if turn.stored_chars else ""
+        previous = rows.read_event(tenant, task.thread, turn.last_message).text if turn.stored_chars else ""
         message.text = drafts.with_result(message.text, returned, last_message=previous, stored_chars=turn.stored_chars)
     return message
 
 
-def _finished_steps(home: Home, row: TaskRow, *, after: int) -> list[str]:
+def _finished_steps(tenant: Tenant, row: TaskRow, *, after: int) -> list[str]:
     """Return the names of the steps with an effect, from one page of a task's step log."""
     names = []
-    for stored in journal.read_log(home, row, STEPS, after=after):
+    for stored in journal.read_log(tenant, row, STEPS, after=after):
         # An instance can send anything.
         with suppress(DecodeError, ValueError, RecursionError):
             entry = JournalEntry.FromString(stored)

@@ -17,8 +17,8 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, TurnRow
 from coordinator.apps.threads.spans import Coverage
 from worker_agent.common.conversation.history import QUESTION_CHARS_MAX, held_results
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.threads import rows
 from worker_agent.tasks.owner.threads.transcript import ThreadEdit, Transcripts
 
@@ -42,12 +42,14 @@ Only a model can tell "yes, send it" from "yes, but to Bob" in every language.
 class Withdrawals:
     """Withdraws the approvals of one shard's threads. `cancel` cancels a task."""
 
-    def __init__(self, *, table: TaskTable, transcripts: Transcripts, cancel: Callable[[Home, TaskRow], None]) -> None:
+    def __init__(
+        self, *, table: TaskTable, transcripts: Transcripts, cancel: Callable[[Tenant, TaskRow], None]
+    ) -> None:
         self._table = table
         self._transcripts = transcripts
         self._cancel = cancel
 
-    def before_message(self, home: Home, head: ThreadRow, written_unix_ms: int) -> None:
+    def before_message(self, tenant: Tenant, head: ThreadRow, written_unix_ms: int) -> None:
         """Withdraw the open approvals of a thread to which a message is about to be added.
 
         Args:
@@ -55,37 +57,39 @@ class Withdrawals:
         """
         asking = [turn for turn in head.turns if turn.approvals]
         if written_unix_ms:
-            asking = [turn for turn in asking if _approvals_of(home, head, turn)[0].unix_ms <= written_unix_ms]
-        self._withdraw(home, head, asking)
+            asking = [turn for turn in asking if _approvals_of(tenant, head, turn)[0].unix_ms <= written_unix_ms]
+        self._withdraw(tenant, head, asking)
 
-    def after_question(self, home: Home, row: TaskRow) -> None:
+    def after_question(self, tenant: Tenant, row: TaskRow) -> None:
         """Withdraw the approvals that are out of date, after a turn has opened or closed one."""
-        found = rows.find_turn(home, row.task)
+        found = rows.find_turn(tenant, row.task)
         if not found or not found.turn.approvals:
             return
         head = found.head
         turn = found.turn
-        if self._has_message_since_question(home, head, turn):  # An answer that came first had kept it open.
-            self._withdraw(home, head, [turn])
+        if self._has_message_since_question(tenant, head, turn):  # An answer that came first had kept it open.
+            self._withdraw(tenant, head, [turn])
             return
         earlier = [each for each in head.turns if each.approvals and each.position < turn.position]
-        if earlier and not all(each.outlasts_messages for each in _approvals_of(home, head, turn)):
-            self._withdraw(home, head, earlier)
+        if earlier and not all(each.outlasts_messages for each in _approvals_of(tenant, head, turn)):
+            self._withdraw(tenant, head, earlier)
 
-    def _has_message_since_question(self, home: Home, head: ThreadRow, turn: TurnRow) -> bool:
+    def _has_message_since_question(self, tenant: Tenant, head: ThreadRow, turn: TurnRow) -> bool:
         position = head.thread.last_turn
-        if position <= turn.position or Coverage(rows.read_rewinds(home, head.thread)).superseded_by(position):
+        if position <= turn.position or Coverage(rows.read_rewinds(tenant, head.thread)).superseded_by(position):
             return False
-        return any(each.position < position and not each.outlasts_messages for each in _approvals_of(home, head, turn))
+        return any(
+            each.position < position and not each.outlasts_messages for each in _approvals_of(tenant, head, turn)
+        )
 
-    def _withdraw(self, home: Home, head: ThreadRow, turns: list[TurnRow]) -> None:
-        edit = self._transcripts.begin(home, head)
+    def _withdraw(self, tenant: Tenant, head: ThreadRow, turns: list[TurnRow]) -> None:
+        edit = self._transcripts.begin(tenant, head)
         withdrawn = []
         for turn in turns:
-            row = self._table.row(home, turn.id)
+            row = self._table.row(tenant, turn.id)
             if row is None or _has_untaken_answer(turn, row):
                 continue  # The answer came first. Its other approvals are withdrawn once the handler has taken it.
-            approvals = _approvals_of(home, head, turn)
+            approvals = _approvals_of(tenant, head, turn)
             if not all(each.outlasts_messages for each in approvals):
                 self._close(edit, turn, approvals)
                 withdrawn.append(row)
@@ -93,7 +97,7 @@ class Withdrawals:
             self._transcripts.save(edit)
         for row in reversed(withdrawn):
             del row.task.questions[:]
-            self._cancel(home, row)
+            self._cancel(tenant, row)
 
     def _close(self, edit: ThreadEdit, turn: TurnRow, approvals: list[ThreadEvent]) -> None:
         """Say in the transcript that a turn's approvals got no answer, and that their calls did not run."""
@@ -106,9 +110,9 @@ class Withdrawals:
         turn.is_withdrawn = True
 
 
-def _approvals_of(home: Home, head: ThreadRow, turn: TurnRow) -> list[ThreadEvent]:
+def _approvals_of(tenant: Tenant, head: ThreadRow, turn: TurnRow) -> list[ThreadEvent]:
     """Return a turn's open approvals, oldest first."""
-    return [rows.read_event(home, head.thread.id, each) for each in sorted(turn.approvals.values())]
+    return [rows.read_event(tenant, head.thread.id, each) for each in sorted(turn.approvals.values())]
 
 
 def _has_untaken_answer(turn: TurnRow, row: TaskRow) -> bool:

@@ -58,12 +58,12 @@ def ctl(cluster: LocalCluster, *words: str) -> str:
 
 
 def instance_client(cluster: LocalCluster) -> ClusterClient:
-    """Return a client with the identity of w4, whose calls a follower forwards."""
+    """Return a client with the identity of w4, whose calls a secondary forwards."""
     leader = cluster.wait_leader()
-    follower = next(each for each in cluster.config.masters if each.id != leader)
+    secondary = next(each for each in cluster.config.masters if each.id != leader)
     security = replace(cluster.config.security, directory=str(cluster.certificates))
     credentials = daemon_credentials(replace(cluster.config, security=security), Role.WORKER, "w4")
-    return ClusterClient([follower.grpc_address], credentials=credentials)
+    return ClusterClient([secondary.grpc_address], credentials=credentials)
 
 
 @contextmanager
@@ -119,12 +119,12 @@ def test_an_operator_finds_busy_shards_and_moves_them(cluster: LocalCluster, tmp
 
         busiest = find_busiest(client.shards.list(with_stats=True), limit=2).shards
         first, second = client.shards.list(shard_ids=[row.shard_id for row in busiest]).shards
-        (backup,) = set(first.in_sync) - {first.primary}
+        (secondary,) = set(first.in_sync) - {first.primary}
         (outsider,) = {"w1", "w2", "w3"} - set(second.in_sync)
         with pytest.raises(Refused, match="w4 is stateless"):
             client.shards.move(first.id, "w4")
-        assert f"moved from {first.primary} to {backup}" in ctl(cluster, "shards", "move", str(first.id), backup)
-        assert not client.shards.move(first.id, backup).move_ids
+        assert f"moved from {first.primary} to {secondary}" in ctl(cluster, "shards", "move", str(first.id), secondary)
+        assert not client.shards.move(first.id, secondary).move_ids
 
         leader = cluster.wait_leader()
         started = client.shards.move(second.id, outsider, request_id="once")
@@ -132,7 +132,7 @@ def test_an_operator_finds_busy_shards_and_moves_them(cluster: LocalCluster, tmp
         assert client.shards.move(second.id, outsider, request_id="once") == started
         wait_until(lambda: is_balanced(client), "the next leader finishes the moves")
         moved = client.shards.list(shard_ids=[first.id, second.id]).shards
-        assert [shard.primary for shard in moved] == [backup, outsider]
+        assert [shard.primary for shard in moved] == [secondary, outsider]
 
 
 @pytest.mark.campaign

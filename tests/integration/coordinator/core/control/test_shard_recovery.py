@@ -24,7 +24,7 @@ from tests.support.waiting import WAIT_S, wait_until
 
 
 class Scenario:
-    """A cluster with one shard, whose first primary is `a` and whose first backup is `b`."""
+    """A cluster with one shard, whose first primary is `a` and whose first secondary is `b`."""
 
     def __init__(self, cluster: LocalCluster, capsys: pytest.CaptureFixture[str]) -> None:
         self.cluster, self._capsys = cluster, capsys
@@ -52,9 +52,9 @@ class Scenario:
         self.cluster.kill(worker)
         shutil.rmtree(self.disk(worker))
 
-    def kill_backup(self) -> None:
+    def kill_secondary(self) -> None:
         self.cluster.kill(self.b)
-        wait_until(lambda: self.b not in self.shard().in_sync, "the backup leaves the in-sync set")
+        wait_until(lambda: self.b not in self.shard().in_sync, "the secondary leaves the in-sync set")
 
     def restart_primary_from_old_image(self) -> None:
         """Kill both replicas, and start the primary from an image that lacks the value "newer"."""
@@ -129,9 +129,9 @@ def start(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[Start]
 
 @pytest.mark.full
 def test_an_eligible_replica_keeps_its_copy_and_takes_over(start: Start) -> None:
-    """With min_in_sync = 2 a removed backup has every acknowledged write, so the shard returns by itself."""
+    """With min_in_sync = 2 a removed secondary has every acknowledged write, so the shard returns by itself."""
     scenario = start(min_in_sync=2)
-    scenario.kill_backup()
+    scenario.kill_secondary()
     scenario.wipe(scenario.a)
     scenario.cluster.start([scenario.b])
     assert scenario.get() == b"first"
@@ -143,7 +143,7 @@ def test_an_eligible_replica_keeps_its_copy_and_takes_over(start: Start) -> None
 @pytest.mark.full
 @pytest.mark.parametrize("is_old_image", [False, True], ids=["lossless", "old image"])
 def test_only_missing_acknowledged_writes_are_reported_after_a_takeover(start: Start, is_old_image: bool) -> None:
-    """The old primary returns with a write that was in flight. That is no loss, unless its backup was rolled back."""
+    """The old primary returns with a write that was in flight. That is no loss, unless the secondary rolled back."""
     scenario = start(min_in_sync=2)
     a, b, cluster = scenario.a, scenario.b, scenario.cluster
     shutil.copytree(scenario.disk(b), image := cluster.directory / "image", ignore=shutil.ignore_patterns("*.new"))
@@ -151,14 +151,14 @@ def test_only_missing_acknowledged_writes_are_reported_after_a_takeover(start: S
     freeze(cluster.process(b).process_id or 0)
     with pytest.raises(CoordinatorError):
         cluster.client(timeout_s=1.0).state.put("ann", "other", b"in flight")
-    scenario.kill_backup()
+    scenario.kill_secondary()
     wait_until(lambda: scenario.client.state.get("ann", "other"), "the primary has gone on alone")
     cluster.kill(a)
     if is_old_image:
         shutil.rmtree(scenario.disk(b))
         image.rename(scenario.disk(b))
     cluster.start([b])
-    wait_until(lambda: scenario.shard().primary == b, "the backup takes over")
+    wait_until(lambda: scenario.shard().primary == b, "the secondary takes over")
     assert scenario.get() == (b"first" if is_old_image else b"acknowledged")
     cluster.start([a])
     scenario.put(b"since")
@@ -174,7 +174,7 @@ def test_only_missing_acknowledged_writes_are_reported_after_a_takeover(start: S
 def test_an_operator_recovers_a_shard_from_a_stale_copy(start: Start) -> None:
     """A copy that lacks a write is kept and listed, and serves only after the loss is accepted."""
     scenario = start()
-    scenario.kill_backup()
+    scenario.kill_secondary()
     scenario.put(b"only on the primary")
     scenario.wipe(scenario.a)
     scenario.cluster.start([scenario.b])

@@ -176,7 +176,7 @@ async def test_the_latest_attempt_is_read_unless_one_is_named(tmp_path: Path) ->
     await again.launcher.stop()
 
 
-async def test_follower_receives_live_output_and_the_end(tmp_path: Path) -> None:
+async def test_subscriber_receives_live_output_and_the_end(tmp_path: Path) -> None:
     """Who follows a run gets each line while the run goes on, then the end."""
     desk = Desk(tmp_path / "data")
     await desk.launcher.start()
@@ -195,7 +195,7 @@ async def test_follower_receives_live_output_and_the_end(tmp_path: Path) -> None
 
 
 async def collect(desk: Desk, at: int) -> bytes:
-    """All that a follower of a launch gets."""
+    """All that a subscriber of a launch gets."""
     pieces = desk.launcher.outputs.read(LaunchKey("tick", at, 1), 0, follow=True)
     return b"".join([piece.data async for piece in pieces])
 

@@ -80,7 +80,7 @@ async def test_a_short_run_is_reported_once(
         assert 0 < report.started_unix_ms <= report.finished_unix_ms
 
 
-async def test_a_stop_reaches_the_run_and_its_follower(tmp_path: Path, master: FakeMaster) -> None:
+async def test_a_stop_reaches_the_run_and_its_subscriber(tmp_path: Path, master: FakeMaster) -> None:
     """Heartbeats list a launch until its ack. A stop ends the run as CANCELLED and closes its output stream."""
     async with running(tmp_path, master, stop_grace_s=0.5) as (agent, _):
         session = await master.session()

@@ -20,19 +20,19 @@ VIEWS = [ShardView(id, id, id + 1, 1, ReplicaRole.PRIMARY, "w1", ("w1", "w2"), (
 
 
 class Pair:
-    """The primary w1, the backup w2, and the stream between them."""
+    """The primary w1, the secondary w2, and the stream between them."""
 
     def __init__(self, directory: Path) -> None:
         self.requests: list[str | None] = []
         self.is_cut = False
         self._sent = asyncio.Event()
-        self.primary, self.backup = (
+        self.primary, self.secondary = (
             Shards(name, directory / name, SystemClock(), StateSettings(), SETTINGS, lambda now: True, lambda _: None)
             for name in ("w1", "w2")
         )
 
     async def start(self) -> None:
-        for host, role in ((self.backup, ReplicaRole.IN_SYNC), (self.primary, ReplicaRole.PRIMARY)):
+        for host, role in ((self.secondary, ReplicaRole.IN_SYNC), (self.primary, ReplicaRole.PRIMARY)):
             host.attach(self)
             host.follow([replace(view, role=role, is_initialized=False) for view in VIEWS], {}, 0)
             while not all(shard.is_open for shard in host.shards):
@@ -55,7 +55,7 @@ class Pair:
             return
         self.requests.append(message.WhichOneof("message"))
         if not self.is_cut:
-            call_soon(self.backup.on_message, "w1", message, False)
+            call_soon(self.secondary.on_message, "w1", message, False)
 
     async def until(self, condition: Callable[[], bool]) -> None:
         while not condition():
@@ -72,21 +72,21 @@ async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
     pair = Pair(tmp_path)
     yield pair
     await pair.primary.close()
-    await pair.backup.close()
+    await pair.secondary.close()
 
 
 async def test_shards_share_syncs_and_lease_renewals(pair: Pair) -> None:
-    """Concurrent writes take one sync per worker. Once the backup has applied them, only renewals are sent."""
+    """Concurrent writes take one sync per worker. Once the secondary has applied them, only renewals are sent."""
     await pair.start()
     await pair.until_idle()
     await asyncio.gather(*(shard.submit(Effects(user="ann").SerializeToString()) for shard in pair.primary.shards * 3))
-    assert (pair.primary.commits.syncs, pair.backup.commits.syncs) == (1, 1)
+    assert (pair.primary.commits.syncs, pair.secondary.commits.syncs) == (1, 1)
     await pair.until_idle()
-    assert all(shard.reader and shard.reader.applied() == 3 for shard in pair.backup.shards)
+    assert all(shard.reader and shard.reader.applied() == 3 for shard in pair.secondary.shards)
 
 
-async def test_silent_backup_is_reported(pair: Pair) -> None:
-    """Idle primaries stop serving reads and report the lag, and withdraw the report when the backup returns."""
+async def test_silent_secondary_is_reported(pair: Pair) -> None:
+    """Idle primaries stop serving reads and report the lag, and withdraw the report when the secondary returns."""
     await pair.start()
     await pair.until_idle()
     pair.is_cut = True
@@ -98,8 +98,8 @@ async def test_silent_backup_is_reported(pair: Pair) -> None:
 
 
 async def test_dropped_replica_grants_no_lease(pair: Pair) -> None:
-    """Renewals cover only the shards that the backup still follows."""
+    """Renewals cover only the shards that the secondary still follows."""
     await pair.start()
     await pair.until_idle()
-    pair.backup.follow([shard.view for shard in pair.backup.shards[1:]], {}, 0)
+    pair.secondary.follow([shard.view for shard in pair.secondary.shards[1:]], {}, 0)
     await pair.until(lambda: [shard.may_read() for shard in pair.primary.shards] == [False, True, True, True])

@@ -81,7 +81,7 @@ def test_a_flipped_bit_is_found_and_repaired(tmp_path: Path, role: str) -> None:
             [shard] = client.shards.list(shard_ids=[shard_id]).shards
             [other] = set(shard.in_sync) - {shard.primary}
             victim = shard.primary if role == "primary" else other
-            # A backup applies the write with the primary's next message. Only then can the row be corrupted.
+            # A secondary applies the write with the primary's next message. Only then can the row be corrupted.
             wait_until(lambda: state.read(USER, ["secret"], stale=True).entries, "the row is applied")
             wait_until(lambda: flip(files_of(cluster, victim, shard_id)), "the value is in the files")
 

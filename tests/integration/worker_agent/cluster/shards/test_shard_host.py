@@ -21,7 +21,7 @@ from coordinator.common.model.keys import TIMER_PREFIX
 from tests.integration.worker_agent.cluster.shards.test_scrub_repair import flip
 from tests.support.drivers.commit_loop import commit_loop
 from tests.support.waiting import WAIT_S
-from worker_agent.cluster.replication import core, follower
+from worker_agent.cluster.replication import core, progress
 from worker_agent.cluster.replication.idle import IdleShards
 from worker_agent.cluster.replication.interface import (
     PeerConnected,
@@ -329,7 +329,7 @@ async def test_a_last_copy_with_a_corrupt_log_record_sends_rows_instead(
     hosting: RecordedShard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A returning replica that needs the record gets a full copy, and the shard keeps serving."""
-    monkeypatch.setattr(follower, "TAIL_RECORDS_MAX", 0)
+    monkeypatch.setattr(progress, "TAIL_RECORDS_MAX", 0)
     for key in ("a", "b", "c", "d"):
         await hosting.put(key)
     with closing(sqlite3.connect(hosting.path)) as connection, connection:

@@ -145,9 +145,9 @@ class Chat(AppTester):
     async def interrupt(self, message: str, heard: str) -> None:
         """Report what a caller has heard of the reply to a message, as a gateway does."""
         owner = self._cluster.owner
-        home = owner.home("ann")
+        tenant = owner.tenant("ann")
         report = ThreadHeard(position=self.position_of(message), text=heard)
-        self._cluster.driver.apply(owner.transcripts.add_heard, home, owner.threads.get(home, "a", Scope()), report)
+        self._cluster.driver.apply(owner.transcripts.add_heard, tenant, owner.threads.get(tenant, "a", Scope()), report)
         await self._cluster.settle()
 
     def position_of(self, text: str) -> int:

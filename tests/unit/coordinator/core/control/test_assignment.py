@@ -17,7 +17,7 @@ def make_machine() -> MachineDriver:
     machine.assign(2, "w2", "w3")
     spec = types_pb2.CronJobSpec(id="j", schedule="* * * * *", command=["true"])
     machine.accept(apply_job=command_pb2.ApplyJob(spec=spec, source="api"))
-    owners = command_pb2.AssignJobs.Assignment(job_id="j", owner="w1", backups=["w3", "w2"])
+    owners = command_pb2.AssignJobs.Assignment(job_id="j", owner="w1", standbys=["w3", "w2"])
     machine.accept(assign_jobs=command_pb2.AssignJobs(assignments=[owners]))
     return machine
 

@@ -177,7 +177,7 @@ def test_a_machine_is_slow_as_a_whole() -> None:
     assert not any(each.is_slow for each in driver.state.nodes.values())
 
 
-def test_a_jobs_backup_is_on_another_machine() -> None:
+def test_a_jobs_standby_is_on_another_machine() -> None:
     """It does not fail together with the owner."""
     state = with_jobs(placed(SIX, 3), *(f"job{number}" for number in range(30)))
-    assert all(owner[0] != backups[0][0] for _, owner, backups in place_jobs(PLANNER, state))
+    assert all(owner[0] != standbys[0][0] for _, owner, standbys in place_jobs(PLANNER, state))

@@ -329,7 +329,7 @@ def test_primaries_are_balanced_through_intermediate_workers() -> None:
     assert sorted(found) == [("w1", "w2"), ("w2", "w3")]
 
 
-def test_surplus_backups_are_removed_but_never_the_primary() -> None:
+def test_surplus_secondaries_are_removed_but_never_the_primary() -> None:
     """After the wanted number was lowered each shard drops one copy; primaries stay, two remain."""
     state = assigned(cluster(named(4), 32, replicas=3), PLANNER)
     state = replace(state, settings=replace(state.settings, replicas=2))

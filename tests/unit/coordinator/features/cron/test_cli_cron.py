@@ -42,7 +42,7 @@ def _now(monkeypatch: pytest.MonkeyPatch) -> None:
 def view_of(spec: CronJobSpec, *next_unix_ms: int, **fields: object) -> records.CronJobView:
     """Return a job view as a master would."""
     job = records.CronJob(
-        spec=from_proto(records.CronJobSpec, job_spec_to_proto(spec)), owner="w1", backups=["w2"], source="api"
+        spec=from_proto(records.CronJobSpec, job_spec_to_proto(spec)), owner="w1", standbys=["w2"], source="api"
     )
     return records.CronJobView(job=job, next_unix_ms=next_unix_ms, **fields)  # type: ignore[arg-type]
 
@@ -65,7 +65,7 @@ class TestList:
         stats = {"latest": latest, "running": 1, "waiting": 2, "lateness_ms": 42}
         view = view_of(spec_of(schedule="0 */12 * * *"), NOW_MS + 5_000, **stats)
         text = jobs_text(records.ListJobsResponse(jobs=[view]))
-        assert text.splitlines()[0].split() == "JOB SCHEDULE CLASS OWNER BACKUPS NEXT NOW LAST LATE".split()
+        assert text.splitlines()[0].split() == "JOB SCHEDULE CLASS OWNER STANDBYS NEXT NOW LAST LATE".split()
         assert "in 5.0s  1 running, 2 waiting  waiting 50s ago  42ms" in text
         assert max(map(len, text.splitlines())) <= WIDTH
 

@@ -135,15 +135,15 @@ def test_pause_withdraws_launches_that_are_not_yet_due(everything: bool) -> None
     assert harness.event_log() == [(1, "COMMITTED"), (2, "CANCELLED")]
 
 
-@pytest.mark.parametrize("backups", [("w2",), ()])
-def test_pause_cancels_an_early_launch_that_lost_its_worker(backups: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("standbys", [("w2",), ()])
+def test_pause_cancels_an_early_launch_that_lost_its_worker(standbys: tuple[str, ...]) -> None:
     """A pause also cancels an early launch that was reassigned or is waiting for a worker."""
-    harness = leading(workers=("w1", *backups))
+    harness = leading(workers=("w1", *standbys))
     harness.advance(0.1)
     harness.expire("w1")
-    assert harness.launch(1).state is (LaunchState.COMMITTED if backups else LaunchState.WAITING)
+    assert harness.launch(1).state is (LaunchState.COMMITTED if standbys else LaunchState.WAITING)
     harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=True))
-    assert [(stop.node_id, stop.attempt) for stop in harness.stops] == [(backup, 2) for backup in backups]
+    assert [(stop.node_id, stop.attempt) for stop in harness.stops] == [(standby, 2) for standby in standbys]
     assert harness.launch(1).cancel_reason == "the job was paused"
 
 
@@ -238,7 +238,7 @@ def test_a_time_that_has_left_the_schedule_is_cancelled() -> None:
 
 
 def test_an_early_launch_follows_its_job_to_a_new_owner() -> None:
-    """A change of the backups alone recalls nothing."""
+    """A change of the standbys alone recalls nothing."""
     harness = leading()
     harness.advance(0.101)
     harness.assign("tick", "w1", "w3")

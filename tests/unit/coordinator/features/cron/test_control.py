@@ -84,8 +84,8 @@ def test_one_proposal_per_job_is_in_flight() -> None:
     assert sorted(p.command.commit_launch.job_id for p in harness.held) == ["tick", "tock"]
 
 
-def test_goes_to_a_backup_when_the_owner_does_not_serve() -> None:
-    """The first of owner and backups that serves gets the launch."""
+def test_goes_to_a_standby_when_the_owner_does_not_serve() -> None:
+    """The first of owner and standbys that serves gets the launch."""
     harness = CronHarness(every_second())
     harness.suspect("w1")
     harness.lead()

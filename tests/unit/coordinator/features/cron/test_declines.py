@@ -31,7 +31,7 @@ def declined_by_all(**fields: object) -> CronHarness:
 
 
 @pytest.mark.parametrize("retry", RetryPolicy)
-def test_a_declined_launch_goes_to_a_backup_at_once(retry: RetryPolicy) -> None:
+def test_a_declined_launch_goes_to_a_standby_at_once(retry: RetryPolicy) -> None:
     """A declined attempt never started, so any policy retries it at once with a new number; the decline is acked."""
     harness = ordered(start=False, retry=retry)
     harness.decline(harness.orders[0])

@@ -1,4 +1,4 @@
-"""Owners and backups of cron jobs."""
+"""Owners and standbys of cron jobs."""
 
 from __future__ import annotations
 
@@ -16,38 +16,38 @@ from tests.support.fakes.placement import NOW_MS, cluster, named, with_job_decis
 PLANNER = Planner(PlacementSettings())
 
 
-def test_jobs_are_spread_with_backups_elsewhere() -> None:
-    """Fifteen jobs over three workers are five each, with two other workers as backups."""
+def test_jobs_are_spread_with_standbys_elsewhere() -> None:
+    """Fifteen jobs over three workers are five each, with two other workers as standbys."""
     state = with_job_decisions(with_jobs(cluster(named(3)), *(f"loop_{n:02}" for n in range(1, 16))), PLANNER)
     assert Counter(job.owner for job in JOBS.of(state).values()) == {"w1": 5, "w2": 5, "w3": 5}
-    assert all({job.owner, *job.backups} == {"w1", "w2", "w3"} for job in JOBS.of(state).values())
+    assert all({job.owner, *job.standbys} == {"w1", "w2", "w3"} for job in JOBS.of(state).values())
 
 
-def test_backups_prefer_other_zones() -> None:
-    """With enough zones, the owner and its backups are all in different zones."""
+def test_standbys_prefer_other_zones() -> None:
+    """With enough zones, the owner and its standbys are all in different zones."""
     workers = [worker("w1", "a"), worker("w2", "a"), worker("w3", "b"), worker("w4", "c")]
     state = with_job_decisions(with_jobs(cluster(workers), *(f"job_{n}" for n in range(12))), PLANNER)
     zone = {node.id: node.zone for node in workers}
     for job in JOBS.of(state).values():
-        assert len({zone[job.owner], *(zone[name] for name in job.backups)}) == 3
+        assert len({zone[job.owner], *(zone[name] for name in job.standbys)}) == 3
 
 
-def test_the_first_good_backup_takes_over() -> None:
-    """A suspect owner's job goes to its first eligible backup."""
+def test_the_first_good_standby_takes_over() -> None:
+    """A suspect owner's job goes to its first eligible standby."""
     spec = CronJobSpec("job", "* * * * *")
-    state = with_jobs(cluster(named(4)), CronJob(spec, owner="w1", backups=("w2", "w3")))
+    state = with_jobs(cluster(named(4)), CronJob(spec, owner="w1", standbys=("w2", "w3")))
     state = with_node(state, replace(state.nodes["w1"], suspect_since_ms=NOW_MS))
-    ((_, owner, backups),) = place_jobs(PLANNER, state)
+    ((_, owner, standbys),) = place_jobs(PLANNER, state)
     assert owner == "w2"
-    assert backups[0] == "w3"
+    assert standbys[0] == "w3"
     state = with_node(state, replace(state.nodes["w2"], state=NodeState.DOWN))
     assert place_jobs(PLANNER, state)[0][1] == "w3"
 
 
-def test_a_suspect_backup_changes_nothing() -> None:
-    """Only a backup that is down, draining or gone is replaced."""
+def test_a_suspect_standby_changes_nothing() -> None:
+    """Only a standby that is down, draining or gone is replaced."""
     spec = CronJobSpec("job", "* * * * *")
-    state = with_jobs(cluster(named(4)), CronJob(spec, owner="w1", backups=("w2", "w3")))
+    state = with_jobs(cluster(named(4)), CronJob(spec, owner="w1", standbys=("w2", "w3")))
     suspect = with_node(state, replace(state.nodes["w2"], suspect_since_ms=NOW_MS))
     assert place_jobs(PLANNER, suspect) == []
     down = with_node(state, replace(state.nodes["w2"], state=NodeState.DOWN))
@@ -86,23 +86,23 @@ def needs_nvme(name: str, **fields: object) -> CronJob:
 
 
 def test_job_is_placed_only_on_workers_with_its_labels() -> None:
-    """The owner and backups have all required labels, even if that means fewer backups."""
+    """The owner and standbys have all required labels, even if that means fewer standbys."""
     state = with_jobs(cluster([*named(4), labelled("x1"), labelled("x2")]), *(needs_nvme(f"job_{n}") for n in range(9)))
     state = with_job_decisions(state, PLANNER)
     for job in JOBS.of(state).values():
-        assert {job.owner, *job.backups} == {"x1", "x2"}
+        assert {job.owner, *job.standbys} == {"x1", "x2"}
     assert place_jobs(PLANNER, state) == []
 
 
 def test_job_without_a_matching_worker_has_no_owner() -> None:
     """A job has no owner until a worker with its labels joins."""
-    state = with_jobs(cluster(named(3)), needs_nvme("job", owner="w1", backups=("w2", "w3")), "other")
+    state = with_jobs(cluster(named(3)), needs_nvme("job", owner="w1", standbys=("w2", "w3")), "other")
     state = with_job_decisions(state, PLANNER)
-    assert (JOBS.of(state)["job"].owner, JOBS.of(state)["job"].backups) == ("", ())
+    assert (JOBS.of(state)["job"].owner, JOBS.of(state)["job"].standbys) == ("", ())
     assert JOBS.of(state)["other"].owner
     assert place_jobs(PLANNER, state) == []
     state = with_job_decisions(with_node(state, labelled("x1")), PLANNER)
-    assert (JOBS.of(state)["job"].owner, JOBS.of(state)["job"].backups) == ("x1", ())
+    assert (JOBS.of(state)["job"].owner, JOBS.of(state)["job"].standbys) == ("x1", ())
 
 
 def test_a_job_stays_with_the_only_worker_that_has_its_labels() -> None:
@@ -114,9 +114,9 @@ def test_a_job_stays_with_the_only_worker_that_has_its_labels() -> None:
 
 
 def test_removing_a_label_moves_the_job() -> None:
-    """A worker that loses the label loses the job to its first backup that still has it."""
+    """A worker that loses the label loses the job to its first standby that still has it."""
     workers = [labelled("x1"), labelled("x2"), labelled("x3")]
-    state = with_jobs(cluster(workers), needs_nvme("job", owner="x1", backups=("x3", "x2")))
+    state = with_jobs(cluster(workers), needs_nvme("job", owner="x1", standbys=("x3", "x2")))
     assert place_jobs(PLANNER, with_node(state, worker("x1"))) == [("job", "x3", ("x2",))]
 
 

@@ -1,4 +1,4 @@
-"""The controller that assigns owners and backups to jobs."""
+"""The controller that assigns owners and standbys to jobs."""
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.config.settings import PlacementSettings
@@ -43,11 +43,11 @@ def test_jobs_get_owners_and_follow_a_lost_worker() -> None:
     assert operations(scene.settle(scene.advance(0.05))) == ["assign_jobs"]
     job = JOBS.of(scene.machine.state)["j"]
     assert job.owner
-    assert len(job.backups) == 2
+    assert len(job.standbys) == 2
     scene.run(suspect_node=command_pb2.SuspectNode(node_id=job.owner, incarnation="1"))
     actions = scene.settle(scene.advance(0.05))
     assert "assign_jobs" in operations(actions)
-    assert JOBS.of(scene.machine.state)["j"].owner == job.backups[0]
+    assert JOBS.of(scene.machine.state)["j"].owner == job.standbys[0]
 
 
 def test_a_batch_of_jobs_is_proposed_once() -> None:

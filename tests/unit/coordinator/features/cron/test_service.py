@@ -109,9 +109,9 @@ async def apply_jobs(service: CronService, *specs: types_pb2.CronJobSpec, **fiel
     return await service.ApplyJobs(cron_pb2.ApplyJobsRequest(jobs=specs, **fields), CALL)
 
 
-async def assign(master: OneMaster, job_id: str, owner: str, *backups: str) -> None:
-    """Assign a job's owner and backups."""
-    assignment = command_pb2.AssignJobs.Assignment(job_id=job_id, owner=owner, backups=backups)
+async def assign(master: OneMaster, job_id: str, owner: str, *standbys: str) -> None:
+    """Assign a job's owner and standbys."""
+    assignment = command_pb2.AssignJobs.Assignment(job_id=job_id, owner=owner, standbys=standbys)
     await master.run(assign_jobs=command_pb2.AssignJobs(assignments=[assignment]))
 
 
@@ -444,7 +444,7 @@ async def test_next_time_skips_times_that_passed_during_a_pause(service: CronSer
 
 
 async def test_a_trigger_goes_to_the_first_worker_that_serves(service: CronService, master: OneMaster) -> None:
-    """A forced launch goes to a backup if the owner is suspected, once per request id."""
+    """A forced launch goes to a standby if the owner is suspected, once per request id."""
     await apply_jobs(service, spec())
     await assign(master, "tick", "w1", "w2")
     await master.run(suspect_node=command_pb2.SuspectNode(node_id="w1", incarnation="1"))

@@ -12,10 +12,10 @@ from coordinator.common.model import Monotonic
 from coordinator.common.model.errors import CorruptData, NotPrimary, OutcomeUnknown, Overloaded
 from tests.sim.replica.store import SimStore, payload_of
 from tests.support.drivers.replica import PROMISE_S, SHARD, TIMES, Cluster, Node
-from worker_agent.cluster.replication import follower as replica_follower
 from worker_agent.cluster.replication import in_flight
-from worker_agent.cluster.replication.follower import COPY_CHUNKS_MAX
+from worker_agent.cluster.replication import secondary as replica_secondary
 from worker_agent.cluster.replication.interface import Barrier, PeerConnected, PeerMessage, Progress, SendToPeer
+from worker_agent.cluster.replication.progress import COPY_CHUNKS_MAX
 from worker_agent.cluster.storage.interface import LogRecord
 from worker_agent.cluster.storage.operations import AppendRecords, StoreFailed
 
@@ -613,13 +613,13 @@ def test_a_copy_is_no_faster_than_its_receiver() -> None:
     assert primary.report.caught_up == ("w2",)
 
 
-def test_a_follower_that_does_not_acknowledge_is_sent_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_secondary_that_does_not_acknowledge_is_sent_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is sent from memory without an answer is bounded; what comes after it is read from the log later."""
-    monkeypatch.setattr(replica_follower, "WINDOW_RECORDS", 10)
+    monkeypatch.setattr(replica_secondary, "WINDOW_RECORDS", 10)
     cluster = Cluster("w1", "w2")
     primary = cluster.form("w1", "w2")
-    follower = cluster.nodes["w2"]
-    follower.is_stuck = True
+    secondary = cluster.nodes["w2"]
+    secondary.is_stuck = True
     sent = 0
     for token in range(50):
         primary.submit(token, f"k{token}")
@@ -627,10 +627,10 @@ def test_a_follower_that_does_not_acknowledge_is_sent_no_more(monkeypatch: pytes
         sent += sum(len(message.append.records) for _, to, message in cluster.deliver() if to == "w2")
     assert 10 <= sent <= 12
     assert not primary.settled
-    follower.is_stuck = False
+    secondary.is_stuck = False
     cluster.pass_time(1.0)
     assert [primary.settled[token].sequence for token in range(50)] == list(range(1, 51))
-    assert follower.store.digest() == primary.store.digest()
+    assert secondary.store.digest() == primary.store.digest()
 
 
 def test_a_copy_that_differs_is_not_promoted() -> None:

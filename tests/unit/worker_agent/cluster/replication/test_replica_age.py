@@ -16,7 +16,7 @@ from worker_agent.cluster.storage.operations import BeginCopy
 
 
 def test_new_primary_reports_its_staleness_until_it_serves() -> None:
-    """Shows that a backup that becomes primary says how old it is, though it lacks what it will find out about."""
+    """Shows that a secondary that becomes primary says how old it is, though it lacks what it will find out about."""
     cluster = Cluster("w1", "w2", "w3")
     cluster.form("w1", "w2", "w3")
     cluster.pass_time(1.0)
@@ -52,12 +52,12 @@ def test_restarted_copy_answers_no_stale_read() -> None:
 
 
 def test_delayed_message_does_not_reduce_staleness() -> None:
-    """Shows that a backup that stood still does not take a heartbeat of before for news."""
+    """Shows that a secondary that stood still does not take a heartbeat of before for news."""
     cluster = Cluster("w1", "w2")
     primary = cluster.form("w1", "w2")
     cluster.pass_time(1.0)
-    backup = cluster.nodes["w2"]
-    assert backup.replica.age_s(cluster.now) < 1.0
+    secondary = cluster.nodes["w2"]
+    assert secondary.replica.age_s(cluster.now) < 1.0
     cluster.now = Monotonic(cluster.now + 0.5)
     primary.advance()
     held = list(cluster.mail)
@@ -65,8 +65,8 @@ def test_delayed_message_does_not_reduce_staleness() -> None:
     assert held
     cluster.now = Monotonic(cluster.now + 60.0)
     for sender, action in held:
-        backup.feed(PeerMessage(sender, action.message, action.is_response))
-    assert backup.replica.age_s(cluster.now) > 60.0
+        secondary.feed(PeerMessage(sender, action.message, action.is_response))
+    assert secondary.replica.age_s(cluster.now) > 60.0
 
 
 @pytest.mark.parametrize("name", ["w1", "w2"])

@@ -41,15 +41,15 @@ def test_a_full_disk_refuses_writes_and_serves_reads() -> None:
 def test_possibly_replicated_record_keeps_its_sequence_on_a_full_disk() -> None:
     """Also when the disk fails once more after the stream broke: another record under its number would be lost."""
     cluster = Cluster("w1", "w2")
-    primary, backup = cluster.form("w1", "w2"), cluster.nodes["w2"]
+    primary, secondary = cluster.form("w1", "w2"), cluster.nodes["w2"]
     primary.store.is_full = True
     primary.submit(1, "a")
     cluster.deliver()
-    backup.work()
+    secondary.work()
     cluster.cut("w1", "w2")
     cluster.settle()
     assert isinstance(primary.settled[1].error, OutcomeUnknown)
-    assert (backup.store.position().last, primary.store.position().last) == (1, 0)
+    assert (secondary.store.position().last, primary.store.position().last) == (1, 0)
     cluster.repair("w1", "w2")
     cluster.pass_time(0.1)
     cluster.cut("w1", "w2")
@@ -60,7 +60,7 @@ def test_possibly_replicated_record_keeps_its_sequence_on_a_full_disk() -> None:
     primary.submit(2, "b")
     cluster.settle()
     assert (primary.settled[2].sequence, primary.settled[2].error) == (2, None)
-    assert [node.store.get("a") for node in (primary, backup)] == ["v1", "v1"]
+    assert [node.store.get("a") for node in (primary, secondary)] == ["v1", "v1"]
 
 
 def test_idle_last_copy_detects_freed_disk_space() -> None:
@@ -152,17 +152,17 @@ def test_primary_with_a_rolled_back_disk_stops_serving() -> None:
 def test_restarted_stores_are_unconfirmed_until_two_logs_are_compared() -> None:
     """Both roles say so; a new shard's stores never are."""
     cluster = Cluster("w1", "w2")
-    primary, backup = cluster.form("w1", "w2"), cluster.nodes["w2"]
+    primary, secondary = cluster.form("w1", "w2"), cluster.nodes["w2"]
     assert not any(each.is_unconfirmed for each in primary.actions if isinstance(each, ReportReplica))
     cluster.cut("w1", "w2")
     view = cluster.view(2, "w1", "w2")
     primary.restart(view)
-    backup.restart(replace(view, role=ReplicaRole.IN_SYNC))
+    secondary.restart(replace(view, role=ReplicaRole.IN_SYNC))
     cluster.pass_time(5.0)
-    assert [node.report.is_unconfirmed for node in (primary, backup)] == [True, True]
+    assert [node.report.is_unconfirmed for node in (primary, secondary)] == [True, True]
     cluster.repair("w1", "w2")
     cluster.settle()
-    assert [node.report.is_unconfirmed for node in (primary, backup)] == [False, False]
+    assert [node.report.is_unconfirmed for node in (primary, secondary)] == [False, False]
 
 
 def test_successor_with_outdated_assignments_does_not_take_over() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import tracemalloc
 
 from coordinator.common.model import WallMs
-from worker_agent.cluster.replication.follower import TAIL_BYTES_MAX, Tail
+from worker_agent.cluster.replication.progress import TAIL_BYTES_MAX, Tail
 from worker_agent.cluster.storage.interface import LogRecord
 
 VALUE_BYTES = 1 << 20

@@ -157,12 +157,12 @@ def test_a_restart_confirms_nothing_but_remembers_epochs(worker: Worker) -> None
     assert restarted.takes(entry(1, 5, PRIMARY)) == [(1, 5, ReplicaRole.PRIMARY)]
 
 
-def test_owned_and_backup_jobs_are_distinguished_by_rank(worker: Worker) -> None:
-    """Owned and backed jobs are told apart by their rank."""
+def test_owned_and_standby_jobs_are_distinguished_by_rank(worker: Worker) -> None:
+    """Owned jobs and those of a standby are told apart by their rank."""
     jobs = [session_pb2.JobAssignment(job_id=name, rank=rank) for name, rank in (("b", 0), ("a", 0), ("c", 2))]
     worker.written(worker.hosting.on_assignment(session_pb2.Assignment(generation=1, jobs=jobs), "c-1"))
     assert worker.hosting.jobs_owned == ("a", "b")
-    assert worker.hosting.jobs_backed == ("c",)
+    assert worker.hosting.jobs_standing_by == ("c",)
 
 
 def test_the_last_shard_ends_at_the_end_of_the_space(worker: Worker) -> None:

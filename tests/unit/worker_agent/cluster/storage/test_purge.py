@@ -79,7 +79,7 @@ def test_a_write_can_ask_for_a_purge(tmp_path: Path) -> None:
         assert store.reader().get("router", ["other"])
 
 
-def test_a_backup_knows_of_a_purge_before_it_applies_the_request(tmp_path: Path) -> None:
+def test_a_secondary_knows_of_a_purge_before_it_applies_the_request(tmp_path: Path) -> None:
     with closing(create_store(tmp_path / "7.sqlite", *SHARD)) as store:
         store.append([record(1, "router", {"message": None})])
         assert not store.may_hold_any_user()

@@ -41,8 +41,8 @@ class Shard:
     async def submit_task(self) -> bool:
         task = TaskSubmission(name="work", user=self.user, nonce="1")
         task.id = model.new_task_id(task, KEYS.task_id_key)
-        home = self.driver.apply(self.owner.home, self.user)
-        return await self.driver.ask(home, lambda: self.owner.accept(task), is_change=True)
+        tenant = self.driver.apply(self.owner.tenant, self.user)
+        return await self.driver.ask(tenant, lambda: self.owner.accept(task), is_change=True)
 
     def _write(self, user: str, rows: dict[str, bytes | None], writes: Sequence[PendingWrite]) -> asyncio.Future[int]:
         durable = asyncio.Future[int]()

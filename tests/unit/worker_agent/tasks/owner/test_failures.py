@@ -19,10 +19,10 @@ from coordinator.common.model.scope import Scope
 from coordinator.features.tasks import differences
 from tests.support.drivers.owner import DAY_S, POOL, Fleet
 from worker_agent.tasks.owner import views
-from worker_agent.tasks.owner.followers import Subscriber
 from worker_agent.tasks.owner.lifecycle import RUNNING, WAITING
 from worker_agent.tasks.owner.listing import list_tasks
 from worker_agent.tasks.owner.machine import Owner
+from worker_agent.tasks.owner.subscribers import Subscriber
 
 FAULT = "the model endpoint at llm.example returned HTTP 503"
 ERROR = f"ModelOutage: {FAULT}: cannot answer a secret prompt"

@@ -80,7 +80,7 @@ def test_dead_letters_count_until_they_are_dropped(fleet: Fleet) -> None:
     with pytest.raises(QueueFull):
         fleet.submit(user="ann")
     for task_id in ids:
-        fleet.on_task(lambda owner, home, row: owner.retention.delete(home, row), task_id)
+        fleet.on_task(lambda owner, tenant, row: owner.retention.delete(tenant, row), task_id)
     assert not fleet.worker.rows.users("", 1)
     fleet.submit(user="ann")
 

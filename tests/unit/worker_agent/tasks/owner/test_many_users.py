@@ -57,7 +57,7 @@ class Crowd(Fleet):
         return users
 
     def in_memory(self) -> set[str]:
-        return set(self.worker.owner.homes.by_name)
+        return set(self.worker.owner.tenants.by_name)
 
     def resting(self) -> int:
         return self.worker.node.dispatcher.pool(POOL).counts.resting.total()
@@ -72,7 +72,7 @@ class Crowd(Fleet):
 @pytest.fixture
 def crowd(monkeypatch: pytest.MonkeyPatch) -> Crowd:
     monkeypatch.setattr("worker_agent.cluster.state.walks.PAUSE_S", 0)
-    monkeypatch.setattr("worker_agent.tasks.owner.store.homes.COUNTED_PER_PAGE", PAGE_USERS)
+    monkeypatch.setattr("worker_agent.tasks.owner.store.tenants.COUNTED_PER_PAGE", PAGE_USERS)
     return Crowd()
 
 
@@ -87,8 +87,8 @@ def test_a_new_owner_serves_before_it_has_read_the_idle_users(crowd: Crowd) -> N
     crowd.cancel(crowd.sleepers[50])
     crowd.sweep()
     assert crowd.states(crowd.sleepers[40]) == "waiting"
-    while not crowd.worker.owner.homes.is_counted:
-        crowd.worker.owner.homes.count_page()
+    while not crowd.worker.owner.tenants.is_counted:
+        crowd.worker.owner.tenants.count_page()
     assert crowd.resting() == len(USERS) - 2
     crowd.worker.node.close(crowd.worker.owner)
     assert crowd.resting() == 0
@@ -117,15 +117,15 @@ def test_an_idle_user_leaves_memory_and_an_earlier_timer_still_fires(crowd: Crow
     assert (crowd.in_memory(), crowd.resting()) == (set(), len(USERS))
 
 
-def test_a_home_stays_while_a_request_has_it_or_its_writes_are_pending(crowd: Crowd) -> None:
+def test_a_tenant_stays_while_a_request_has_it_or_its_writes_are_pending(crowd: Crowd) -> None:
     """A second copy would miss the first one's writes."""
     crowd.wait(1)
     owner = crowd.worker.owner
-    held = owner.home(USERS[0])
+    held = owner.tenant(USERS[0])
     crowd.worker.is_stalled = True
     delayed = crowd.submit(user="new", delay_s=1000)
     crowd.sweep()
-    assert owner.home(USERS[0]) is held
+    assert owner.tenant(USERS[0]) is held
     assert listed(crowd, limit=1) == [delayed]
     crowd.worker.is_stalled = False
     crowd.wait(1000)
@@ -133,9 +133,9 @@ def test_a_home_stays_while_a_request_has_it_or_its_writes_are_pending(crowd: Cr
 
 
 def test_a_user_stays_erased_while_that_is_being_written(crowd: Crowd) -> None:
-    """A home that was loaded again would have the old generation."""
+    """A tenant that was loaded again would have the old generation."""
     owner = crowd.worker.owner
-    verdict = owner.home(USERS[0]).evaluate([Mutation(key=GENERATION_KEY, put=b"")])
+    verdict = owner.tenant(USERS[0]).evaluate([Mutation(key=GENERATION_KEY, put=b"")])
     assert isinstance(verdict, Accept)
     owner.erase(USERS[0], UserGeneration(number=1, is_erasing=True))
     owner.context.overlay.add(verdict.write)
@@ -169,8 +169,8 @@ def test_the_secrets_of_users_outside_memory_are_found(crowd: Crowd) -> None:
     """A rotation of the key must reach them, and those that are not durable yet."""
     crowd.worker.rows.apply(encode_record(USERS[1], {f"{SECRET_PREFIX}a": b"1", f"{SECRET_PREFIX}b": b"2"}))
     owner = crowd.worker.owner
-    owner.secrets.put(owner.home(USERS[2]), "c", b"3")
-    assert [home.name for home in owner.homes.having(SECRET_PREFIX)] == [USERS[2], USERS[1]]
+    owner.secrets.put(owner.tenant(USERS[2]), "c", b"3")
+    assert [tenant.name for tenant in owner.tenants.having(SECRET_PREFIX)] == [USERS[2], USERS[1]]
 
 
 def test_residents_are_listed_by_user_in_pages(crowd: Crowd) -> None:
@@ -221,7 +221,7 @@ def test_a_loop_reads_its_users_once_for_each_version_of_its_job(crowd: Crowd) -
     assert (sync(), crowd.take_read_users()) == (2, set(USERS[:2]))
     enable(USERS[2])
     owner = crowd.worker.owner
-    owner.suspension.set_suspended(owner.home(USERS[0]), True)
+    owner.suspension.set_suspended(owner.tenant(USERS[0]), True)
     crowd.settle()
     assert (sync(), crowd.take_read_users()) == (2, set())
     set_job("* * * * *")

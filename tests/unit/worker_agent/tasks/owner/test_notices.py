@@ -85,18 +85,18 @@ def test_everybody_gets_the_authors_text_once_for_a_wait_inside_a_step(fleet: Fl
     turn = post(fleet)
     owner = fleet.worker.owner
     cursor = ThreadCursor(thread="sms", after=1)
-    followers = [
-        owner.follow_thread(owner.home("ann"), cursor, scope=Scope("ann"), wake=lambda _: None),
+    subscribers = [
+        owner.follow_thread(owner.tenant("ann"), cursor, scope=Scope("ann"), wake=lambda _: None),
         owner.follow_task(*owner.find(turn), after=TaskOutput(), wake=lambda _: None),
     ]
-    followers[0].on_change()
+    subscribers[0].on_change()
     told = []
     for fault in ("HTTP 503", "HTTP 429"):
         fleet.assigned[0].report(provider_fault=fault)
         fleet.wait(4)
-        for follower in followers:
+        for subscriber in subscribers:
             update = TaskUpdate()
-            follower.pull(update)
+            subscriber.pull(update)
             told += [each.text for each in update.events if each.type == "waiting"]
             told += filter(None, [update.notice])
     assert told + notices_sent(fleet) == ["Einen Moment."] * 3
@@ -113,14 +113,14 @@ def test_a_user_is_told_of_a_wait_for_their_other_calls(fleet: Fleet, held: str,
         fleet.assigned[0].suspend(children=[fleet.assigned[0].child()])
     owner = fleet.worker.owner
     cursor = ThreadCursor(thread="sms", after=1)
-    follower = owner.follow_thread(owner.home("ann"), cursor, scope=Scope("ann"), wake=lambda _: None)
-    follower.on_change()
+    subscriber = owner.follow_thread(owner.tenant("ann"), cursor, scope=Scope("ann"), wake=lambda _: None)
+    subscriber.on_change()
     fleet.wait(1)
 
     fleet.assigned[0].report(is_held_back=True)
     fleet.wait(wait_s)
     update = TaskUpdate()
-    follower.pull(update)
+    subscriber.pull(update)
     assert [each.text for each in update.events if each.type == "waiting"] == [DEFAULTS["busy"]]
 
     fleet.assigned[0].report(is_held_back=False)
@@ -148,9 +148,9 @@ def test_a_spent_budget_is_not_a_dead_letter(fleet: Fleet) -> None:
     """It is listed as failed, but neither counted nor listed with the tasks that need an operator."""
     spent = fleet.submit(user="bob", fails_over_budget=True)
     run_out_of_budget(fleet.assigned[0])
-    home = fleet.worker.owner.homes.find("bob")
-    assert home
-    assert not may_have_tasks(home, Index.FAILED)
+    tenant = fleet.worker.owner.tenants.find("bob")
+    assert tenant
+    assert not may_have_tasks(tenant, Index.FAILED)
 
     broken = fleet.submit(user="bob")
     fleet.finish("REJECTED")

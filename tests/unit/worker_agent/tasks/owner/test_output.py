@@ -16,7 +16,7 @@ class Reader:
     def __init__(self, fleet: Fleet, task_id: str, **after: Any) -> None:
         self.after = after
         self._fleet, self._is_woken = fleet, True
-        self._follower = fleet.worker.owner.follow_task(
+        self._subscriber = fleet.worker.owner.follow_task(
             *fleet.worker.owner.find(task_id), after=TaskOutput(**after), wake=self._wake
         )
 
@@ -28,7 +28,7 @@ class Reader:
         found: list[object] = []
         while self._is_woken:
             self._is_woken = False
-            self._follower.pull(update := TaskUpdate())
+            self._subscriber.pull(update := TaskUpdate())
             for each in update.output:
                 found.append(list(each.retracted) or json.loads(each.value))
                 self.after = {"stage": each.stage, "index": each.index, "attempt": each.attempt}

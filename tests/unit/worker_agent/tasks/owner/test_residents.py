@@ -172,7 +172,7 @@ def test_a_resident_that_fits_nowhere_starts_once_a_deployment_makes_it_fit(flee
     assert "it needs 1000 MiB" in fleet.reason(turn)
     fleet.cancel(turn)
     owner = fleet.worker.owner
-    assert not owner.residents.by_home[owner.home("ann")]["notes"].turns
+    assert not owner.residents.by_tenant[owner.tenant("ann")]["notes"].turns
     declare(fleet, 150)
     if fails_over:
         fleet.failover()

@@ -51,9 +51,9 @@ def test_a_system_task_keeps_no_message_however_it_ends(fleet: Fleet, state: str
         fleet.assigned[0].write(steps=[b"private step"])
         fleet.finish("REJECTED" if state == "failed" else "SUCCEEDED")
     assert fleet.states(task) == state
-    home, row = fleet.worker.owner.find(task)
-    assert read_arguments(home, row) == "{}"
-    assert not home.keys(log_prefix(row))
+    tenant, row = fleet.worker.owner.find(task)
+    assert read_arguments(tenant, row) == "{}"
+    assert not tenant.keys(log_prefix(row))
     if state != "succeeded":
         with pytest.raises(Refused, match="drop it"):
             fleet.on_task(Owner.redrive, task)

@@ -56,15 +56,15 @@ class Chat:
             self.start(text, **fields).finish(result=f'"re {text}"')
 
     def reset(self, event_id: str = "") -> None:
-        home = self.owner.home("ann")
+        tenant = self.owner.tenant("ann")
         self.owner.rewinds.request(
-            home, self.owner.threads.get(home, "a", Scope()), ThreadRewind(is_reset=True), event_id
+            tenant, self.owner.threads.get(tenant, "a", Scope()), ThreadRewind(is_reset=True), event_id
         )
         self.fleet.settle()
 
     def read(self, view: str = "visible", limit: int = 1000, **fields: Any) -> ThreadPage:
         wanted = ThreadRange(thread="a", view=view, limit=limit, **fields)
-        return self.owner.threads.read(self.owner.home("ann"), wanted, Scope())
+        return self.owner.threads.read(self.owner.tenant("ann"), wanted, Scope())
 
     def texts(self, view: str = "visible", **fields: Any) -> list[str]:
         page = self.read(view, **fields)
@@ -143,14 +143,14 @@ def test_an_end_has_the_time_and_usage_of_all_attempts_but_no_cost_for_the_user(
         tokens=10 * attempts, output_tokens=4 * attempts, cost_usd=0.25 * attempts, unpriced_calls=attempts
     )
 
-    home = chat.owner.home("ann")
+    tenant = chat.owner.tenant("ann")
     own = Scope(user="ann")
-    follower = chat.owner.follow_thread(home, ThreadCursor(thread="a"), scope=own, wake=lambda _: None)
-    follower.on_change()
+    subscriber = chat.owner.follow_thread(tenant, ThreadCursor(thread="a"), scope=own, wake=lambda _: None)
+    subscriber.on_change()
     chat.fleet.settle()
     update = TaskUpdate()
-    follower.pull(update)
-    page = chat.owner.threads.read(home, ThreadRange(thread="a"), own)
+    subscriber.pull(update)
+    page = chat.owner.threads.read(tenant, ThreadRange(thread="a"), own)
     for events in (page.events, update.events):
         assert events[-1].usage == TurnUsage(tokens=10 * attempts, output_tokens=4 * attempts)
 
@@ -255,9 +255,9 @@ def test_deleting_a_rewound_thread_leaves_no_rows(chat: Chat) -> None:
     chat.talk("1", rewind={"position": 1})
     chat.reset()
     (summary,) = chat.ask_for_summary("two")
-    chat.owner.thread_deletion.start(chat.owner.home("ann"), "a")
+    chat.owner.thread_deletion.start(chat.owner.tenant("ann"), "a")
     chat.fleet.wait(1)
-    assert chat.owner.home("ann").keys(THREAD_PREFIX) == []
+    assert chat.owner.tenant("ann").keys(THREAD_PREFIX) == []
     assert summary.news.is_cancelled
 
 
@@ -296,7 +296,7 @@ def test_a_summary_is_dropped_if_a_rewind_reaches_into_it(chat: Chat, position: 
 def test_a_summary_of_a_deleted_thread_does_not_reach_its_successor(chat: Chat) -> None:
     (task,) = chat.ask_for_summary("secret")
     history = chat.read("history")
-    chat.owner.thread_deletion.start(chat.owner.home("ann"), "a")
+    chat.owner.thread_deletion.start(chat.owner.tenant("ann"), "a")
     chat.fleet.wait(1)
     chat.talk("one")
     chat.summarize(task, history, "the secret", 1)
@@ -306,7 +306,7 @@ def test_a_summary_of_a_deleted_thread_does_not_reach_its_successor(chat: Chat) 
 def test_a_summary_task_of_another_pool_is_not_started(chat: Chat) -> None:
     chat.fleet.catalog.tasks["summaries.work"].pool = "other"
     chat.ask_for_summary("secret")
-    assert not chat.owner.threads.get(chat.owner.home("ann"), "a", Scope()).summary_task
+    assert not chat.owner.threads.get(chat.owner.tenant("ann"), "a", Scope()).summary_task
 
 
 def test_a_thread_has_one_summary_task_and_backs_off_after_a_failure(chat: Chat) -> None:
@@ -327,10 +327,10 @@ def test_a_history_read_does_not_grow_with_the_thread(chat: Chat, monkeypatch: p
     (task,) = chat.ask_for_summary("last")
     chat.summarize(task, chat.read("history"), "S", *range(1, 61, 3))
     chat.talk("x", rewind={"position": 61})
-    home = chat.owner.home("ann")
+    tenant = chat.owner.tenant("ann")
     keys: list[str] = []
-    get = home.get
-    monkeypatch.setattr(home, "get", lambda key: keys.append(key) or get(key))  # type: ignore[func-returns-value]
+    get = tenant.get
+    monkeypatch.setattr(tenant, "get", lambda key: keys.append(key) or get(key))  # type: ignore[func-returns-value]
     assert chat.texts("history") == ["S", "x", "re x"]
     assert len(keys) < 10
 

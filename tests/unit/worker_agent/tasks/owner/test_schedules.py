@@ -127,7 +127,7 @@ def test_refused_runs_in_a_row_share_one_dead_letter(fleet: Schedules) -> None:
     fleet.schedule(every_s=100)
     assert not fleet.runs(1000)
     (first,) = dead_letters(fleet)
-    fleet.on_task(lambda owner, home, row: owner.retention.delete(home, row), first)
+    fleet.on_task(lambda owner, tenant, row: owner.retention.delete(tenant, row), first)
     assert not fleet.runs(1000)
     (second,) = dead_letters(fleet)
     fleet.refusal = None

@@ -17,19 +17,19 @@ STORED = bytes.fromhex("0000018bcfe56800e2f719057f9c3ad048e62dfb6b5307fa7ffa26f0
 def test_a_rotation_replaces_the_rows_of_older_keys() -> None:
     """A worker that still lacks the new key reports a passing fault, and not an altered row."""
     owner = Fleet().worker.owner
-    home = owner.home("ann")
-    home.put(SECRET_PREFIX + "mail", STORED)
+    tenant = owner.tenant("ann")
+    tenant.put(SECRET_PREFIX + "mail", STORED)
     rotated = copy(KEYS)
     rotated.secrets_keys.append(b"s" * 32)
     owner.context.grants.keys = lambda: rotated
-    assert owner.secrets.read(home, "mail") == "hunter2"
+    assert owner.secrets.read(tenant, "mail") == "hunter2"
 
     counts = Reencryption()
     for _ in range(2):
-        owner.secrets.reencrypt(home, counts)
+        owner.secrets.reencrypt(tenant, counts)
     assert counts == Reencryption(reencrypted=1)
-    assert owner.secrets.read(home, "mail") == "hunter2"
+    assert owner.secrets.read(tenant, "mail") == "hunter2"
 
     owner.context.grants.keys = lambda: KEYS
     with pytest.raises(Unreachable, match="has not received key 1"):
-        owner.secrets.read(home, "mail")
+        owner.secrets.read(tenant, "mail")

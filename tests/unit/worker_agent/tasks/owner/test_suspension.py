@@ -9,7 +9,7 @@ from tests.unit.worker_agent.tasks.owner.test_schedules import Schedules
 
 
 def suspend(fleet: Fleet, is_suspended: bool = True) -> None:
-    fleet.worker.owner.suspension.set_suspended(fleet.worker.owner.home("ann"), is_suspended)
+    fleet.worker.owner.suspension.set_suspended(fleet.worker.owner.tenant("ann"), is_suspended)
     fleet.settle()
 
 

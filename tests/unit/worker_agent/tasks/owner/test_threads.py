@@ -35,8 +35,8 @@ class Reader:
     def connect(self) -> None:
         cursor, self._is_woken = ThreadCursor(thread="a", after=len(self.events)), False
         owner = self._fleet.worker.owner
-        self._follower = owner.follow_thread(owner.home("ann"), cursor, scope=Scope(), wake=self._wake)
-        self._follower.on_change()
+        self._subscriber = owner.follow_thread(owner.tenant("ann"), cursor, scope=Scope(), wake=self._wake)
+        self._subscriber.on_change()
         self._fleet.settle()
 
     def _wake(self, _: object) -> None:
@@ -45,7 +45,7 @@ class Reader:
     def read(self) -> None:
         while self._is_woken:
             self._is_woken = False
-            self._follower.pull(update := TaskUpdate())
+            self._subscriber.pull(update := TaskUpdate())
             for event in update.events:
                 self.events += [event] if event.position else []
                 for each in self._drafts.add(event):
@@ -66,7 +66,7 @@ def post(fleet: Fleet, thread: str = "a", text: str = "hi") -> str:
 
 def transcript(fleet: Fleet) -> list[ThreadEvent]:
     owner = fleet.worker.owner
-    return list(owner.threads.read(owner.home("ann"), ThreadRange(thread="a", limit=1000), Scope()).events)
+    return list(owner.threads.read(owner.tenant("ann"), ThreadRange(thread="a", limit=1000), Scope()).events)
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -117,12 +117,12 @@ def test_a_reader_ends_with_the_transcript_whatever_fails(fleet: Fleet, seed: in
 
 def test_a_users_reader_is_told_of_an_outage_without_its_cause(fleet: Fleet) -> None:
     post(fleet)
-    follower = fleet.worker.owner.follow_thread(
-        fleet.worker.owner.home("ann"), ThreadCursor(thread="a", after=1), scope=Scope("ann"), wake=lambda _: None
+    subscriber = fleet.worker.owner.follow_thread(
+        fleet.worker.owner.tenant("ann"), ThreadCursor(thread="a", after=1), scope=Scope("ann"), wake=lambda _: None
     )
-    follower.on_change()
+    subscriber.on_change()
     fleet.finish("OUTAGE", error="503 from a secret host")
-    follower.pull(update := TaskUpdate())
+    subscriber.pull(update := TaskUpdate())
     told = [(each.text, each.waiting_reason) for each in update.events if each.type == "waiting"]
     assert told == [(DEFAULTS["provider"], "")]
 
@@ -143,7 +143,7 @@ def test_a_turn_costs_the_same_in_a_thread_of_100_000_messages(fleet: Fleet) -> 
 
     for thread in "a", "b":
         cost(thread)
-    head = ThreadRow.FromString(fleet.worker.owner.home("ann").get(model.HEAD + "a") or b"")
+    head = ThreadRow.FromString(fleet.worker.owner.tenant("ann").get(model.HEAD + "a") or b"")
     head.thread.length = 100_000
     rows = {model.event_key("a", each): b"" for each in range(4, 100_001)} | {
         model.HEAD + "a": head.SerializeToString()
@@ -159,7 +159,7 @@ def test_a_user_whose_threads_are_full_can_delete_one_and_go_on(fleet: Fleet) ->
     fleet.finish(result='"accepted turns may finish"')
     with pytest.raises(QueueFull, match="delete some"):
         post(fleet, "b")
-    fleet.worker.owner.thread_deletion.start(fleet.worker.owner.home("ann"), "a")
+    fleet.worker.owner.thread_deletion.start(fleet.worker.owner.tenant("ann"), "a")
     fleet.settle()
     post(fleet, "b")
 
@@ -183,7 +183,7 @@ def test_a_redriven_turn_of_a_deleted_thread_stays_out_of_a_new_one(fleet: Fleet
     turn = post(fleet)
     fleet.finish("REJECTED")
     owner = fleet.worker.owner
-    owner.thread_deletion.start(owner.home("ann"), "a")
+    owner.thread_deletion.start(owner.tenant("ann"), "a")
     fleet.settle()
     post(fleet)
     fleet.finish(result='"new"')

@@ -85,13 +85,13 @@ async def test_a_suspension_ends_a_call_but_loses_no_webhook(fleet: Fleet) -> No
     callers = Callers(unused, unused, unused, unused)
     gateway = TaskCredential(is_webhook=True)
     submitter = await callers.identify(None, gateway, "SubmitTasks")
-    follower = await callers.identify(None, gateway, "ReadThread")
-    home = fleet.worker.owner.home("ann")
-    follower.check_access(home)
-    fleet.worker.owner.suspension.set_suspended(home, True)
-    submitter.check_access(home)
+    subscriber = await callers.identify(None, gateway, "ReadThread")
+    tenant = fleet.worker.owner.tenant("ann")
+    subscriber.check_access(tenant)
+    fleet.worker.owner.suspension.set_suspended(tenant, True)
+    submitter.check_access(tenant)
     with pytest.raises(UserSuspended):
-        follower.check_access(home)
+        subscriber.check_access(tenant)
 
 
 async def test_the_tester_keeps_handlers_to_their_own_user() -> None:

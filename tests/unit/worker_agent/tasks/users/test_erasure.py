@@ -92,7 +92,7 @@ async def test_only_an_import_keeps_links_and_a_suspension(
     if has_failover:
         shard.failover()
     while not await shard.step(keeps_access=keeps_access):
-        assert shard.worker.owner.home("ann").is_suspended == keeps_access
+        assert shard.worker.owner.tenant("ann").is_suspended == keeps_access
     assert set(shard.rows.keys("ann", 1000)) - {GENERATION_KEY} == (set(access) if keeps_access else set())
 
 

@@ -50,7 +50,7 @@ class _Goal(NamedTuple):
     is_on_hold: bool
 
 
-class ReleaseFollower:
+class ReleaseReconciler:
     """Reloads the instance's app whenever the catalog names another release.
 
     Call `choose_first`, and then `run`. Call `note_loaded` for each version that begins to serve.

@@ -1,7 +1,7 @@
-"""The primary's record of each follower's progress, and its in-memory log tail.
+"""The primary's record of each secondary's progress, and its in-memory log tail.
 
     DISCONNECTED  no stream                                PeerConnected -> PROBING
-    PROBING       waiting for the follower's position      ReplicaPosition -> STREAMING or STUCK
+    PROBING       waiting for the secondary's position      ReplicaPosition -> STREAMING or STUCK
     STREAMING     sending records, and chunks of a copy
     STUCK         its log cannot be continued, or the      the masters remove it or abort its move
                   rows for its copy cannot be read
@@ -9,8 +9,8 @@
 PeerLost leads to DISCONNECTED from any phase. WINDOW_RECORDS and WINDOW_BYTES bound the unacknowledged data; the rest
 is sent from the log as acks arrive.
 
-A required follower blocks writes, so it must respond within `lag_timeout_s`. One that keeps reporting that its store is
-opening gets longer, because removing it would cost a full copy. A joining follower blocks nothing and must make
+A required secondary blocks writes, so it must respond within `lag_timeout_s`. One that keeps reporting that its store
+is opening gets longer, because removing it would cost a full copy. A joining secondary blocks nothing and must make
 progress every `stall_s`, not counting time spent waiting for the primary's throttle or disk, or clearing its own
 earlier copy. If that never ends, the leader gives up (coordinator/core/control/shards/moves.py).
 """
@@ -49,7 +49,7 @@ _TRIMMED = LogRecord(0, 0, WallMs(0), b"")
 
 
 class Tail:
-    """A cache of the newest log records, which serves up-to-date followers without disk reads.
+    """A cache of the newest log records, which serves up-to-date secondaries without disk reads.
 
     Invariant: the records are contiguous and end at `last`.
     """
@@ -119,7 +119,7 @@ def fit_message(records: Sequence[LogRecord]) -> list[LogRecord]:
 
 
 class Phase(enum.Enum):
-    """A follower's replication phase. The module docstring lists the transitions."""
+    """A secondary's replication phase. The module docstring lists the transitions."""
 
     DISCONNECTED = 0
     PROBING = 1
@@ -157,7 +157,7 @@ class Copy:
 
 
 @dataclass(slots=True)
-class Follower:
+class Secondary:
     """The progress of one other replica. Invariant: durable < next, and all records sent precede `next`."""
 
     node_id: str
@@ -178,7 +178,7 @@ class Follower:
     Such a log (see `Fork`) is replaced by a copy, not continued.
     """
     has_acknowledged: bool = False
-    """Whether the follower has acknowledged an Append since reporting its position.
+    """Whether the secondary has acknowledged an Append since reporting its position.
 
     If so, its log has no suffix that diverges from the primary's.
     """
@@ -191,16 +191,16 @@ class Follower:
     """(last sequence, bytes, send time) of each unacknowledged Append that carried records."""
     unacknowledged_bytes: int = 0
     behind_since: Monotonic | None = None
-    """Send time of the oldest records that the follower has not acknowledged as durable; None if there are none."""
+    """Send time of the oldest records that the secondary has not acknowledged as durable; None if there are none."""
     is_reading: bool = False
-    """A ReadLog for this follower is pending."""
+    """A ReadLog for this secondary is pending."""
     answered_us: int = 0
     heard_at_us: int = 0
-    """Send time of its latest ack on this stream, on the follower's clock."""
+    """Send time of its latest ack on this stream, on the secondary's clock."""
     heard_at: Monotonic = LONG_AGO
-    """Arrival time of the follower's latest ack, on the local clock."""
+    """Arrival time of the secondary's latest ack, on the local clock."""
     epoch_on_disk: int = 0
-    """Highest epoch that the follower has reported as durable."""
+    """Highest epoch that the secondary has reported as durable."""
     lease_until: Monotonic = LONG_AGO
     sent_at: Monotonic = LONG_AGO
     sent_us: int = 0
@@ -208,11 +208,11 @@ class Follower:
     """The commit point in the latest Append."""
     probe_at: Monotonic = LONG_AGO
     waits_since: Monotonic | None = None
-    """Since when the follower has been disconnected or has owed a response; None if it has answered everything."""
+    """Since when the secondary has been disconnected or has owed a response; None if it has answered everything."""
     opening_at: Monotonic = LONG_AGO
-    """When the follower last reported that its store is still opening."""
+    """When the secondary last reported that its store is still opening."""
     progress_at: Monotonic = LONG_AGO
-    """When a follower that joins a serving primary last made progress or was waiting for that primary.
+    """When a secondary that joins a serving primary last made progress or was waiting for that primary.
 
     The `stall_s` timeout counts from this time.
     """
@@ -220,12 +220,12 @@ class Follower:
     copy_begun_us: int = 0
     """When the first chunk of the latest copy was sent.
 
-    That chunk wipes the follower's store, so acks of earlier messages describe data that is gone.
+    That chunk wipes the secondary's store, so acks of earlier messages describe data that is gone.
     """
     copied_rows: int = 0
     copied_bytes: int = 0
     has_acknowledged_handoff: bool = False
-    """Whether the follower has acknowledged the Handoff message."""
+    """Whether the secondary has acknowledged the Handoff message."""
     stuck_reason: str = ""
     unreadable: str = ""
     """The local read error that stopped its copy, if any."""
@@ -238,7 +238,7 @@ class Follower:
             self.waits_since = now
 
     def probe_from(self, now: Monotonic) -> None:
-        """Start probing for the follower's position."""
+        """Start probing for the secondary's position."""
         self.phase = Phase.PROBING
         self.probe_at = now
         self.forget_sent()
@@ -247,7 +247,7 @@ class Follower:
 
     @property
     def copy_progress(self) -> CopyProgress:
-        """The progress of this follower's copy."""
+        """The progress of this secondary's copy."""
         return CopyProgress(self.node_id, self.copied_rows, self.copied_bytes, self.is_complete)
 
     def assume_position(self, last: int, last_epoch: int) -> None:
@@ -272,7 +272,7 @@ class Follower:
         self.unreadable = ""
 
     def ahead_reason(self, message: replication_pb2.ShardMessage, last: int) -> str:
-        """Return an error message if the follower has applied records past `last`, the end of the primary's log.
+        """Return an error message if the secondary has applied records past `last`, the end of the primary's log.
 
         Applied records were durable on the primary too, so its disk was rolled back or did not honor a sync.
         """
@@ -329,7 +329,7 @@ class Follower:
         self.copied_rows += chunk.count
         self.copied_bytes += len(chunk.rows)
         if chunk.is_last and chunk.read_at > copy.start:
-            # Send an Append now: the follower needs the commit point to apply up to `read_at` and finish the copy.
+            # Send an Append now: the secondary needs the commit point to apply up to `read_at` and finish the copy.
             self.sent_at = LONG_AGO
 
     def note_durable(self, now: Monotonic, durable: int) -> None:
@@ -352,7 +352,7 @@ class Follower:
         return is_recent and self.waits_since is not None and now - self.waits_since <= settings.open_timeout_s
 
     def lag_reason(self, now: Monotonic, settings: ReplicaSettings) -> str:
-        """Return why the follower should leave the in-sync set, or an empty string."""
+        """Return why the secondary should leave the in-sync set, or an empty string."""
         if self.is_different:
             return f"the rows of {self.node_id} differ"
         if self.phase is Phase.STUCK:
@@ -367,7 +367,7 @@ class Follower:
         return ""
 
     def keeps_up(self, now: Monotonic, settings: ReplicaSettings) -> bool:
-        """Return True if this joining follower's digest matches, its lease is valid and it is not lagging.
+        """Return True if this joining secondary's digest matches, its lease is valid and it is not lagging.
 
         The primary may then start to require its acks.
         """
@@ -376,7 +376,7 @@ class Follower:
         return is_equal and is_streaming and not self.lag_reason(now, settings)
 
     def heartbeat_at(self, settings: ReplicaSettings, *, is_urgent: bool) -> float:
-        """Return when the next heartbeat is due, which is sooner while a move waits for this follower.
+        """Return when the next heartbeat is due, which is sooner while a move waits for this secondary.
 
         Times are rounded down to slots shared by all shards, so that many heartbeats and their acks share a frame.
         """
@@ -394,7 +394,7 @@ class Follower:
         return math.floor(due / slot_s) * slot_s - HEARTBEAT_EARLY_S
 
     def refresh_stall_timer(self, now: Monotonic) -> None:
-        """Restart the stall timer if it is unset or the follower is waiting for a local read."""
+        """Restart the stall timer if it is unset or the secondary is waiting for a local read."""
         copy = self.copy
         waits_for_primary = self.is_reading or (copy is not None and copy.is_reading and not copy.unacknowledged)
         if waits_for_primary or self.progress_at == LONG_AGO:

@@ -1,9 +1,9 @@
-"""Cache a shard's `Home` objects, and count their tasks that are only on disk. Pure.
+"""Cache a shard's `Tenant` objects, and count their tasks that are only on disk. Pure.
 
-1. A home is loaded when it is first used. `release_unused` drops it once nothing refers to it. So a name never has two
-   `Home` objects, however long a request or a job keeps one.
-2. The dispatcher's counts include the `totals` row of each home, whether or not that is in memory. A new owner adds
-   them with `count_page` while it already serves. A home that is loaded before its turn is added then.
+1. A tenant is loaded when it is first used. `release_unused` drops it once nothing refers to it. So a name never has
+   two `Tenant` objects, however long a request or a job keeps one.
+2. The dispatcher's counts include the `totals` row of each tenant, whether or not that is in memory. A new owner adds
+   them with `count_page` while it already serves. A tenant that is loaded before its turn is added then.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from worker_agent.cluster.storage.interface import Reader
 from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.dispatcher.counts import DELAYED, RestingKey, add_count
 from worker_agent.tasks.dispatcher.machine import Dispatcher
-from worker_agent.tasks.owner.store.home import Home, Shard, Unreadable
 from worker_agent.tasks.owner.store.rows import TOTALS
+from worker_agent.tasks.owner.store.tenant import Shard, Tenant, Unreadable
 
 COUNTED_PER_PAGE = 100
 _SAME_HASH_MAX = 16
@@ -39,10 +39,10 @@ class _Counted(NamedTuple):
     """The user id for delayed tasks, which count towards their user's share of a queue. Empty for other tasks."""
 
 
-class Homes:
-    """Loads and caches the `Home` of each user or system key in one shard.
+class Tenants:
+    """Loads and caches the `Tenant` of each user or system key in one shard.
 
-    `corrupt` maps the names of the homes that must not be read to their errors.
+    `corrupt` maps the names of the tenants that must not be read to their errors.
     """
 
     def __init__(self, shard: Shard, dispatcher: Dispatcher, corrupt: Mapping[str, CorruptData]) -> None:
@@ -50,11 +50,11 @@ class Homes:
         self._dispatcher = dispatcher
         self._corrupt = corrupt
         self._is_closed = False
-        self.by_name: dict[str, Home] = {}
-        self.by_hash: dict[int, list[Home]] = {}
-        """The loaded homes by key hash, for lookups by task id. Two homes may have the same hash."""
-        self.gate = Home(JOURNAL_PREFIX, shard)
-        """A placeholder `Home` without rows, for reads and replies that concern no single user.
+        self.by_name: dict[str, Tenant] = {}
+        self.by_hash: dict[int, list[Tenant]] = {}
+        """The loaded tenants by key hash, for lookups by task id. Two tenants may have the same hash."""
+        self.gate = Tenant(JOURNAL_PREFIX, shard)
+        """A placeholder `Tenant` without rows, for reads and replies that concern no single user.
 
         Its `later` is a read barrier: the callback runs once this worker is confirmed to still be the shard's primary.
         """
@@ -63,38 +63,38 @@ class Homes:
         self.on_over_budget: Callable[[], None] = lambda: None
         """Called when a task ends while `stored_bytes` exceeds tasks.history_bytes_max."""
         self.is_counted = False
-        """Whether the stored task counts of all homes have been reported to the dispatcher since the takeover."""
+        """Whether the stored task counts of all tenants have been reported to the dispatcher since the takeover."""
         self._counted_through = ""
         self._counted_early: set[str] = set()
-        """The names of the homes whose task counts were reported on loading, before `count_page` reached them."""
+        """The names of the tenants whose task counts were reported on loading, before `count_page` reached them."""
         self._reported = Counter[_Counted]()
 
-    # Homes in memory
+    # Tenants in memory
 
-    def get(self, name: str) -> Home:
-        """Return the home of a user id or system key in this shard, loading it if necessary. Raises CorruptData."""
-        home = self.by_name.get(name)
-        if home:
-            return home
+    def get(self, name: str) -> Tenant:
+        """Return the tenant of a user id or system key in this shard, loading it if necessary. Raises CorruptData."""
+        tenant = self.by_name.get(name)
+        if tenant:
+            return tenant
         if name in self._corrupt:
             raise CorruptData(str(self._corrupt[name]))
-        home = Home(name, self._shard)
-        home.load()
-        self._add(home)
+        tenant = Tenant(name, self._shard)
+        tenant.load()
+        self._add(tenant)
         if not self.is_counted and name > self._counted_through and name not in self._counted_early:
             self._counted_early.add(name)
-            self._report_totals(home.user, home.totals, 1)
-        return home
+            self._report_totals(tenant.user, tenant.totals, 1)
+        return tenant
 
-    def find(self, name: str) -> Home | None:
-        """Like `get`, but return None for a home that is corrupt or being erased."""
+    def find(self, name: str) -> Tenant | None:
+        """Like `get`, but return None for a tenant that is corrupt or being erased."""
         if name in self._corrupt:
             return None
-        home = self.get(name)
-        return None if home.generation.is_erasing else home
+        tenant = self.get(name)
+        return None if tenant.generation.is_erasing else tenant
 
-    def load_hash(self, place: int) -> list[Home]:
-        """Load the homes that have a key hash, and return them."""
+    def load_hash(self, place: int) -> list[Tenant]:
+        """Load the tenants that have a key hash, and return them."""
         if self._is_closed:
             return []
         for name in self.gate.read(lambda reader: reader.users("", _SAME_HASH_MAX, place)):
@@ -102,19 +102,19 @@ class Homes:
                 self.find(name)
         return self.by_hash.get(place, [])
 
-    def _add(self, home: Home) -> None:
-        self.by_name[home.name] = home
-        self.by_hash.setdefault(home.hash, []).append(home)
+    def _add(self, tenant: Tenant) -> None:
+        self.by_name[tenant.name] = tenant
+        self.by_hash.setdefault(tenant.hash, []).append(tenant)
 
     def release_unused(self) -> None:
-        """Drop the homes that nothing else refers to: no task in memory, write, alarm, reader, request or job.
+        """Drop the tenants that nothing else refers to: no task in memory, write, alarm, reader, request or job.
 
-        This depends on CPython's reference counts: an unused home is freed as soon as the dictionaries let go of it.
-        A home in a reference cycle would survive, and stay in memory.
+        This depends on CPython's reference counts: an unused tenant is freed as soon as the dictionaries let go of it.
+        A tenant in a reference cycle would survive, and stay in memory.
         """
-        # A step of an erasure changes its home first, and is written through the State API.
-        kept = [home for home in self.by_name.values() if self._shard.state.overlay.of(home.name)]
-        references = [weakref.ref(home) for home in self.by_name.values()]
+        # A step of an erasure changes its tenant first, and is written through the State API.
+        kept = [tenant for tenant in self.by_name.values() if self._shard.state.overlay.of(tenant.name)]
+        references = [weakref.ref(tenant) for tenant in self.by_name.values()]
         self.by_name = {}
         self.by_hash = {}
         for reference in references:
@@ -124,7 +124,7 @@ class Homes:
         del kept  # It was only to hold them until here.
 
     def close(self) -> None:
-        """Forget all homes."""
+        """Forget all tenants."""
         for counted, count in self._reported.items():
             self._dispatcher.count_resting(counted.counted_as, counted.user, -count)
         self._reported.clear()
@@ -133,7 +133,7 @@ class Homes:
         self.by_name = {}
         self.by_hash = {}
 
-    # Rows of all homes
+    # Rows of all tenants
 
     def _reader(self) -> Reader:
         if self._is_closed:
@@ -141,7 +141,7 @@ class Homes:
         return self._shard.reader()
 
     def walk(self, prefix: str, *, after: IndexedKey | None = None, is_reversed: bool = False) -> Iterator[IndexedKey]:
-        """Yield the applied keys of all homes with a prefix; see `Reader.scan_index`. Raises NotPrimary once closed."""
+        """Yield all tenants' applied keys with a prefix; see `Reader.scan_index`. Raises NotPrimary once closed."""
         try:
             yield from walk_index(self._reader, prefix, after=after, is_reversed=is_reversed)
         except CorruptData as error:
@@ -149,59 +149,59 @@ class Homes:
 
     def unsaved_keys(self, prefix: str) -> list[IndexedKey]:
         """Return the keys with a prefix that are being written, which `walk` may not find yet."""
-        writing = [home for home in self.by_name.values() if home.is_writing]
-        return [IndexedKey(key, home.name) for home in writing for key in home.unsaved_keys(prefix)]
+        writing = [tenant for tenant in self.by_name.values() if tenant.is_writing]
+        return [IndexedKey(key, tenant.name) for tenant in writing for key in tenant.unsaved_keys(prefix)]
 
-    def having(self, prefix: str) -> Iterator[Home]:
-        """Load and yield each home that has a key with a prefix, once. Skip those that are corrupt or being erased."""
+    def having(self, prefix: str) -> Iterator[Tenant]:
+        """Load and yield each tenant that has a key with a prefix, once. Skip any that is corrupt or being erased."""
         seen: set[str] = set()
         for entries in (self.unsaved_keys(prefix), self.walk(prefix)):
             for entry in entries:
-                home = None if entry.user in seen else self.find(entry.user)
+                tenant = None if entry.user in seen else self.find(entry.user)
                 seen.add(entry.user)
-                if home:
-                    yield home
+                if tenant:
+                    yield tenant
 
-    def peek(self, name: str) -> Home | None:
-        """Return a home only to read rows from, without loading it or keeping it. None if it is corrupt."""
+    def peek(self, name: str) -> Tenant | None:
+        """Return a tenant only to read rows from, without loading it or keeping it. None if it is corrupt."""
         if name in self._corrupt:
             return None
-        return self.by_name.get(name) or Home(name, self._shard)
+        return self.by_name.get(name) or Tenant(name, self._shard)
 
     # Totals
 
     def count_page(self) -> None:
-        """Report the stored task counts of the next page of homes to the dispatcher. Call it until `is_counted`."""
+        """Report the stored task counts of the next page of tenants to the dispatcher. Call it until `is_counted`."""
         after = IndexedKey(TOTALS, self._counted_through)
         page = self.gate.read(lambda reader: reader.scan_index(TOTALS, COUNTED_PER_PAGE, after=after))
         for entry in page:
             if entry.user not in self._counted_early and entry.user not in self._corrupt:
-                home = Home(entry.user, self._shard)  # It is not kept.
-                home.load()
-                self._report_totals(home.user, home.totals, 1)
+                tenant = Tenant(entry.user, self._shard)  # It is not kept.
+                tenant.load()
+                self._report_totals(tenant.user, tenant.totals, 1)
             self._counted_through = entry.user
         if len(page) < COUNTED_PER_PAGE:
             self.is_counted = True
             self._counted_early = set()
 
-    def count(self, home: Home, counted_as: str, size_bytes: int, sign: int) -> None:
-        """Add an on-disk task or a failing resident to its home's totals (`sign` is 1), or remove it (-1).
+    def count(self, tenant: Tenant, counted_as: str, size_bytes: int, sign: int) -> None:
+        """Add an on-disk task or a failing resident to its tenant's totals (`sign` is 1), or remove it (-1).
 
         `counted_as` is the encoded `RestingKey` under which it is counted.
         """
-        totals = home.totals
+        totals = tenant.totals
         totals.bytes += sign * size_bytes
         totals.counts[counted_as] += sign
         self.stored_bytes += sign * size_bytes
-        self._report(counted_as, home.user, sign)
+        self._report(counted_as, tenant.user, sign)
         if not totals.counts[counted_as]:
             del totals.counts[counted_as]
-        home.put(TOTALS, totals.SerializeToString() or None)
+        tenant.put(TOTALS, totals.SerializeToString() or None)
 
-    def forget_totals(self, home: Home) -> None:
-        """Empty the totals of a home whose rows are being erased."""
-        self._report_totals(home.user, home.totals, -1)
-        home.totals.Clear()
+    def forget_totals(self, tenant: Tenant) -> None:
+        """Empty the totals of a tenant whose rows are being erased."""
+        self._report_totals(tenant.user, tenant.totals, -1)
+        tenant.totals.Clear()
 
     def _report_totals(self, user: str, totals: TaskTotals, sign: int) -> None:
         for counted_as, count in totals.counts.items():
@@ -215,13 +215,13 @@ class Homes:
 
     # Sizes
 
-    def check_bytes(self, home: Home, shares: int) -> None:
-        """Raise QueueFull if a home's unfinished tasks and dead letters use `shares` times tasks.user_bytes_max."""
-        used_bytes = home.live_bytes + home.totals.bytes
+    def check_bytes(self, tenant: Tenant, shares: int) -> None:
+        """Raise QueueFull if a tenant's unfinished tasks and dead letters use `shares` times tasks.user_bytes_max."""
+        used_bytes = tenant.live_bytes + tenant.totals.bytes
         bytes_max = self._dispatcher.settings.user_bytes_max
         if used_bytes < shares * bytes_max:
             return
-        whose = f"of user {home.user!r}" if home.user else "without a user that share a key"
+        whose = f"of user {tenant.user!r}" if tenant.user else "without a user that share a key"
         raise QueueFull(
             f"the unfinished tasks and dead letters {whose} hold {used_bytes} bytes, and the limit is "
             f"{bytes_max} (tasks.user_bytes_max); let tasks finish, cancel some, or have an "
@@ -230,8 +230,8 @@ class Homes:
         )
 
     def measure(self) -> Iterator[tuple[str, int]]:
-        """Yield the name of every home with the stored size of its tasks. This reads the whole shard."""
+        """Yield the name of every tenant with the stored size of its tasks. This reads the whole shard."""
         for name in walk_users(self._reader):
-            home = self.peek(name)
-            has_tasks = home and home.keys(JOURNAL_PREFIX, 1)
-            yield name, home.read(partial(journal_bytes, user=name)) if home and has_tasks else 0
+            tenant = self.peek(name)
+            has_tasks = tenant and tenant.keys(JOURNAL_PREFIX, 1)
+            yield name, tenant.read(partial(journal_bytes, user=name)) if tenant and has_tasks else 0

@@ -12,7 +12,7 @@ from coordinator.apps.deployments.client import RELOAD_TIMEOUT_S
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError
 from tests.support.fakes.releases import FakeReleases
-from worker_agent.tasks.executor.reloading.follower import RETRY_S_MAX, ReleaseFollower
+from worker_agent.tasks.executor.reloading.reconciler import RETRY_S_MAX, ReleaseReconciler
 
 APP = "shop:app"
 LOAD_S = 5.0
@@ -33,7 +33,7 @@ def environment_of(deployment: Deployment) -> Mock:
 
 
 class Instance:
-    """A follower whose reloads take `load_s`, and fail for the deployments in `broken`."""
+    """A reconciler whose reloads take `load_s`, and fail for the deployments in `broken`."""
 
     def __init__(self) -> None:
         self.masters = FakeReleases()
@@ -43,7 +43,7 @@ class Instance:
         self.loaded: list[Deployment] = []
         self.checked: list[Deployment] = []
         self.was_connected = True
-        self.follower = ReleaseFollower(
+        self.reconciler = ReleaseReconciler(
             WorkerSettings(app=APP),
             Mock(master_connections=self.masters, task_router=Mock(catalog=self.masters)),
             store=self.store,
@@ -56,7 +56,7 @@ class Instance:
 
     async def begin(self, deployment: Deployment, *, is_on_hold: bool = False) -> None:
         """Make a deployment current, and return while it is loading."""
-        self.following = self.following or asyncio.create_task(self.follower.run())
+        self.following = self.following or asyncio.create_task(self.reconciler.run())
         await self.masters.deploy(deployment, is_on_hold=is_on_hold)
 
     async def deploy(self, deployment: Deployment, *, is_on_hold: bool = False) -> None:
@@ -72,7 +72,7 @@ class Instance:
         if checks_health:
             self.checked.append(deployment)
         self.loaded.append(deployment)
-        self.follower.note_loaded(environment_of(deployment))
+        self.reconciler.note_loaded(environment_of(deployment))
 
 
 async def wait_for_retry() -> None:
@@ -82,7 +82,7 @@ async def wait_for_retry() -> None:
 @pytest.fixture
 async def instance(virtual_time: None, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Instance]:
     # Virtual time does not wait for the thread that compares a release with the disk.
-    monkeypatch.setattr(f"{ReleaseFollower.__module__}.in_thread", AsyncMock(return_value=False))
+    monkeypatch.setattr(f"{ReleaseReconciler.__module__}.in_thread", AsyncMock(return_value=False))
     instance = Instance()
     yield instance
     if instance.following:
@@ -96,9 +96,9 @@ async def test_a_starting_instance_settles_when_its_load_ends(instance: Instance
     """It offers no slot until then."""
     instance.broken = broken
     await instance.begin(FIRST)
-    assert not instance.follower.has_settled.is_set()
+    assert not instance.reconciler.has_settled.is_set()
     await asyncio.sleep(LOAD_S)
-    assert instance.follower.has_settled.is_set()
+    assert instance.reconciler.has_settled.is_set()
 
 
 @pytest.mark.parametrize(("was_connected", "next_number"), [(True, 2), (False, 1)])
@@ -109,8 +109,8 @@ async def test_only_an_instance_that_missed_the_deployment_stops_serving_to_load
     await instance.deploy(FIRST)
     instance.was_connected = was_connected
     await instance.begin(SECOND)
-    assert instance.follower.is_catching_up != was_connected
-    assert instance.follower.next_number == next_number
+    assert instance.reconciler.is_catching_up != was_connected
+    assert instance.reconciler.next_number == next_number
 
 
 async def test_a_failed_load_is_repeated_until_it_succeeds(instance: Instance) -> None:
@@ -119,12 +119,12 @@ async def test_a_failed_load_is_repeated_until_it_succeeds(instance: Instance) -
     instance.broken = [SECOND]
     await instance.deploy(SECOND)
     assert instance.loaded == [FIRST]
-    assert instance.follower.failed_number == 2
-    assert instance.follower.number == instance.follower.next_number == 0
+    assert instance.reconciler.failed_number == 2
+    assert instance.reconciler.number == instance.reconciler.next_number == 0
 
     instance.broken = []
     await wait_for_retry()
-    assert instance.follower.number == 2
+    assert instance.reconciler.number == 2
 
 
 async def test_a_load_that_hangs_fails(instance: Instance) -> None:
@@ -132,7 +132,7 @@ async def test_a_load_that_hangs_fails(instance: Instance) -> None:
     instance.load_s = 2 * RELOAD_TIMEOUT_S
     await instance.begin(FIRST)
     await asyncio.sleep(RELOAD_TIMEOUT_S)
-    assert "startup hooks" in instance.follower.error
+    assert "startup hooks" in instance.reconciler.error
 
 
 async def test_a_later_deployment_cancels_a_load(instance: Instance) -> None:
@@ -146,7 +146,7 @@ async def test_an_outage_is_not_blamed_on_the_release(instance: Instance) -> Non
     """The instance loads it when the masters return."""
     instance.masters.is_down = True
     await instance.deploy(FIRST)
-    assert not instance.follower.error
+    assert not instance.reconciler.error
     instance.masters.is_down = False
     await wait_for_retry()
     assert instance.loaded == [FIRST]
@@ -192,9 +192,9 @@ async def test_without_masters_a_worker_starts_with_its_saved_release(instance: 
     """That needs an intact archive."""
     instance.store.load_deployment.return_value = FIRST
     instance.masters.is_down = True
-    assert await instance.follower.choose_first() == FIRST
+    assert await instance.reconciler.choose_first() == FIRST
     instance.store.read.return_value = None
-    assert await instance.follower.choose_first() is None
+    assert await instance.reconciler.choose_first() is None
 
 
 async def test_an_outdated_saved_release_starts_only_if_the_current_one_fails(instance: Instance) -> None:
@@ -202,7 +202,7 @@ async def test_an_outdated_saved_release_starts_only_if_the_current_one_fails(in
     instance.store.load_deployment.return_value = FIRST
     instance.broken = [SECOND]
     await instance.masters.deploy(SECOND)
-    assert await instance.follower.choose_first() is None
+    assert await instance.reconciler.choose_first() is None
     await instance.deploy(SECOND)
     assert instance.loaded == [FIRST]
 
@@ -211,5 +211,5 @@ async def test_a_cron_job_gets_the_current_release(instance: Instance) -> None:
     """That holds while the instance still serves an earlier one."""
     await instance.deploy(FIRST)
     await instance.begin(SECOND)
-    async with instance.follower.job_variables() as variables:
+    async with instance.reconciler.job_variables() as variables:
         assert variables == {"RELEASE": "2"}

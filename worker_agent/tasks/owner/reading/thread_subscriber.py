@@ -16,10 +16,10 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.grpc.errors import encode_error
 from worker_agent.tasks.owner.drafts import Draft, Piece
-from worker_agent.tasks.owner.followers import Followers, Subscriber
 from worker_agent.tasks.owner.reading.reasons import Reasons, may_have_obstacle
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
+from worker_agent.tasks.owner.subscribers import Subscriber, Subscribers
 from worker_agent.tasks.owner.threads import rows
 from worker_agent.tasks.owner.threads.reader import ThreadReader, hide_from_user
 from worker_agent.tasks.owner.threads.turns import draft_of
@@ -34,22 +34,22 @@ class _SentDraft(NamedTuple):
     sent_count: int
 
 
-class ThreadFollower(Subscriber):
+class ThreadSubscriber(Subscriber):
     """Follows a thread. It ends only with an error, such as when the thread is deleted or the owner is discarded."""
 
     def __init__(
         self,
-        home: Home,
+        tenant: Tenant,
         cursor: ThreadCursor,
         *,
         scope: Scope,
         wake: Callable[[Subscriber], None],
         table: TaskTable,
-        followers: Followers,
+        subscribers: Subscribers,
         threads: ThreadReader,
         reasons: Reasons,
     ) -> None:
-        super().__init__(followers, home, wake)
+        super().__init__(subscribers, tenant, wake)
         self._table = table
         self._threads = threads
         self._reasons = reasons
@@ -65,17 +65,17 @@ class ThreadFollower(Subscriber):
         self._untold: list[ThreadEvent] = []
         self._told: dict[str, set[str]] = {}
         """By a turn's task id, the texts of the `waiting` events that were already sent or queued for this reader."""
-        followers.watch(self, {rows.follower_key(self._thread)})
+        subscribers.watch(self, {rows.subscriber_key(self._thread)})
 
     def on_change(self) -> None:
         try:
-            head = self._threads.find(self.home, self._thread, self._scope) or ThreadRow()
+            head = self._threads.find(self.tenant, self._thread, self._scope) or ThreadRow()
             if head.thread.length < max(self._position, self._head.thread.length):  # It has been deleted.
                 raise model.not_found(self._thread)
         except CoordinatorError as error:
-            self.home.later(self._finish, error)
+            self.tenant.later(self._finish, error)
         else:
-            self.home.later(self._on_durable, head)
+            self.tenant.later(self._on_durable, head)
 
     def _on_durable(self, head: ThreadRow) -> None:
         if self._is_ending:
@@ -86,7 +86,7 @@ class ThreadFollower(Subscriber):
         if self._told:
             self._told = {turn_id: told for turn_id, told in self._told.items() if turn_id in turn_ids}
             self._untold = [each for each in self._untold if each.turn in turn_ids]
-        self._followers.watch(self, {rows.follower_key(self._thread), *turn_ids})
+        self._subscribers.watch(self, {rows.subscriber_key(self._thread), *turn_ids})
         self._find_obstacles(head)
         self._wake(self)
 
@@ -98,7 +98,7 @@ class ThreadFollower(Subscriber):
             if attempt and not may_have_obstacle(attempt):
                 continue
             # A turn that awaits a child may have left memory.
-            row = self._table.row_of(entry) if entry else self._table.row(self.home, turn.id)
+            row = self._table.row_of(entry) if entry else self._table.row(self.tenant, turn.id)
             obstacle = self._reasons.obstacle(row.task) if row else None
             if row is None or obstacle is None:
                 continue
@@ -133,12 +133,12 @@ class ThreadFollower(Subscriber):
             self._untold = []
 
     def _pull_events(self, update: TaskUpdate) -> None:
-        head = rows.read_head(self.home, self._thread)
+        head = rows.read_head(self.tenant, self._thread)
         if head is None or head.is_deleting or head.sequence != self._head.sequence:
-            return  # It is deleted, which ends this follower once that is durable.
+            return  # It is deleted, which ends this subscriber once that is durable.
         length = self._head.thread.length
         positions = range(self._position + 1, length + 1)[: model.PAGE_EVENTS_DEFAULT]
-        events = rows.read_events(self.home, self._thread, positions)
+        events = rows.read_events(self.tenant, self._thread, positions)
         if self._scope.user is not None:
             hide_from_user(events)
         update.events.extend(events)
@@ -181,9 +181,9 @@ class ThreadFollower(Subscriber):
         is_running = entry and entry.attempt
         if turn.id in self._sent and not is_running:
             return None
-        row = self._table.row(self.home, turn.id)
+        row = self._table.row(self.tenant, turn.id)
         if row is None:
             return None
         # The entry keeps this draft, so build it from the thread as it is now, and not from the durable head.
-        found = rows.find_turn(self.home, row.task)
-        return draft_of(self.home, row, turn=found.turn if found else turn, entry=entry)
+        found = rows.find_turn(self.tenant, row.task)
+        return draft_of(self.tenant, row, turn=found.turn if found else turn, entry=entry)

@@ -1,4 +1,4 @@
-"""The backup role: accept records, copy chunks and the commit point from the primary, and acknowledge them.
+"""The secondary role: accept records, copy chunks and the commit point from the primary, and acknowledge them.
 
 replica.py describes the protocol. Invariants:
 
@@ -42,7 +42,7 @@ from worker_agent.cluster.storage.operations import (
 )
 
 
-class BackupRole:
+class SecondaryRole:
     """The role of a replica that is not primary."""
 
     def __init__(self, core: Core, now: Monotonic, fresh_at: Monotonic) -> None:

@@ -1,8 +1,8 @@
-"""Read and write the rows of one home, and delay side effects until the writes are durable. Pure.
+"""Read and write the rows of one tenant, and delay side effects until the writes are durable. Pure.
 
-A *home* is a user, or a system key that holds tasks without a user.
+A *tenant* is a user, or a system key that holds tasks without a user.
 
-1. Writes collect in batches. Each batch is one atomic write, and a home's batches complete in order.
+1. Writes collect in batches. Each batch is one atomic write, and a tenant's batches complete in order.
 2. `get`, `scan` and `keys` see every write so far, durable or not. `read` sees only the applied rows.
 3. Whatever tells the outside of a change goes through `later`, and so waits for all writes before it.
 """
@@ -29,11 +29,11 @@ from worker_agent.tasks.owner.store.rows import PAGE_ROWS, TOTALS
 
 T = TypeVar("T")
 RECORD_BYTES = 1 << 20
-"""Once a batch has this size, `Home.cut` starts a new one, which becomes a separate replication log record."""
+"""Once a batch has this size, `Tenant.cut` starts a new one, which becomes a separate replication log record."""
 
 
 class UserState(Protocol):
-    """What a home shares with the other writers of its user's state. `OwnerContext` describes the fields."""
+    """What a tenant shares with the other writers of its user's state. `OwnerContext` describes the fields."""
 
     state_settings: StateSettings
     overlay: Overlay
@@ -47,17 +47,17 @@ class Shard:
     reader: Callable[[], Reader]
     state: UserState
     batches: list[RowBatch] = field(default_factory=list)
-    """The batches of all homes that have not been handed to the driver yet, in order."""
+    """The batches of all tenants that have not been handed to the driver yet, in order."""
     is_loaded: bool = False
     """Whether all queued and running tasks are in memory."""
 
 
 class Unreadable(Exception):
-    """A home's rows are corrupt. Its owner may be in the middle of a change, and must be discarded."""
+    """A tenant's rows are corrupt. Its owner may be in the middle of a change, and must be discarded."""
 
-    def __init__(self, home: Home, cause: CorruptData) -> None:
+    def __init__(self, tenant: Tenant, cause: CorruptData) -> None:
         super().__init__(str(cause))
-        self.home = home
+        self.tenant = tenant
         self.cause = cause
 
 
@@ -70,12 +70,12 @@ class Row(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class RowBatch:
-    """One atomic write of a home's rows, and the callbacks to run once it is durable.
+    """One atomic write of a tenant's rows, and the callbacks to run once it is durable.
 
     A batch without rows is a read barrier: it completes once this worker is confirmed to still be the shard's primary.
     """
 
-    home: Home
+    tenant: Tenant
     rows: dict[str, bytes | None] = field(default_factory=dict)
     """The values to write, by row key. None deletes a row."""
     size_bytes: int = 0
@@ -87,7 +87,7 @@ class RowBatch:
     is_complete: bool = False
 
 
-class Home:
+class Tenant:
     """The task rows of one user or system key. Methods that read raise Unreadable."""
 
     def __init__(self, name: str, shard: Shard) -> None:
@@ -108,9 +108,9 @@ class Home:
 
         # Summaries of rows, which save reading them.
         self.live_bytes = 0
-        """The stored size of this home's tasks that are in memory. It counts towards tasks.user_bytes_max."""
+        """The stored size of this tenant's tasks that are in memory. It counts towards tasks.user_bytes_max."""
         self.timer_ms: float = math.inf
-        """The Unix time at which this home's timer rows are next checked, or infinity.
+        """The Unix time at which this tenant's timer rows are next checked, or infinity.
 
         `Timers` finds any earlier timer row through the shard's key index.
         """
@@ -133,11 +133,11 @@ class Home:
                 self.is_suspended = False
 
     def task_id(self, token: str) -> str:
-        """Return a full task id, which is this home's key hash followed by `token`."""
+        """Return a full task id, which is this tenant's key hash followed by `token`."""
         return f"{self.hash:016x}-{token}"
 
-    def is_home_of(self, task_id: str) -> bool:
-        """Return whether a task's id has this home's key hash. The id may be malformed."""
+    def is_tenant_of(self, task_id: str) -> bool:
+        """Return whether a task's id has this tenant's key hash. The id may be malformed."""
         return task_id.startswith(f"{self.hash:016x}")
 
     # Reading
@@ -231,7 +231,7 @@ class Home:
         self.shard.state.has_state_writes = True
 
     def later(self, effect: Callable[..., object], *arguments: object) -> None:
-        """Call a function once this home's changes so far are durable, and this worker is confirmed as the primary."""
+        """Call a function once the tenant's changes so far are durable, and this worker is confirmed as the primary."""
         batch = self._open or self.batch
         batch.effects.append(partial(effect, *arguments))
 
@@ -260,7 +260,7 @@ class Home:
 
     @property
     def is_writing(self) -> bool:
-        """Whether this home has a write or a read barrier that has not completed yet."""
+        """Whether this tenant has a write or a read barrier that has not completed yet."""
         return bool(self._batches)
 
 

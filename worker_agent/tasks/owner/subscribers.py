@@ -11,22 +11,22 @@ from collections.abc import Callable
 
 from coordinator.api.v1.task_pb2 import Task, TaskUpdate
 from coordinator.common.model.errors import CoordinatorError, NotPrimary
-from worker_agent.tasks.owner.store.home import Home
+from worker_agent.tasks.owner.store.tenant import Tenant
 
 
-class Followers:
-    """The readers of one shard. Each watches some *subjects*: task ids, or the `follower_key` of a thread."""
+class Subscribers:
+    """The readers of one shard. Each watches some *subjects*: task ids, or the `subscriber_key` of a thread."""
 
     def __init__(self) -> None:
-        self.by_home: dict[Home, dict[str, dict[Subscriber, None]]] = {}
-        """The subscribers, by home and then by the task id or thread key that they watch, oldest first.
+        self.by_tenant: dict[Tenant, dict[str, dict[Subscriber, None]]] = {}
+        """The subscribers, by tenant and then by the task id or thread key that they watch, oldest first.
 
         No inner dictionary is empty.
         """
 
     def watch(self, subscriber: Subscriber, subjects: set[str]) -> None:
         """Set the task ids and thread keys that a subscriber is notified about. An empty set unsubscribes it."""
-        by_subject = self.by_home.setdefault(subscriber.home, {})
+        by_subject = self.by_tenant.setdefault(subscriber.tenant, {})
         for subject in subscriber.subjects - subjects:
             del by_subject[subject][subscriber]
             if not by_subject[subject]:
@@ -35,40 +35,40 @@ class Followers:
             by_subject.setdefault(subject, {})[subscriber] = None
         subscriber.subjects = subjects
         if not by_subject:
-            del self.by_home[subscriber.home]
+            del self.by_tenant[subscriber.tenant]
 
-    def notify(self, home: Home, subject: str) -> None:
+    def notify(self, tenant: Tenant, subject: str) -> None:
         """Tell the readers of a task or thread that it has changed."""
-        if home in self.by_home:
-            for subscriber in list(self.by_home[home].get(subject, ())):
+        if tenant in self.by_tenant:
+            for subscriber in list(self.by_tenant[tenant].get(subject, ())):
                 subscriber.on_change()
 
-    def notify_output(self, home: Home, task_id: str) -> None:
+    def notify_output(self, tenant: Tenant, task_id: str) -> None:
         """Tell the readers of a task that it has new output."""
-        if home in self.by_home:
-            for subscriber in self.by_home[home].get(task_id, ()):
+        if tenant in self.by_tenant:
+            for subscriber in self.by_tenant[tenant].get(task_id, ()):
                 subscriber.on_output()
 
-    def of(self, home: Home) -> list[Subscriber]:
-        """Return all readers of a home. One that watches several subjects is listed for each."""
-        groups = self.by_home.get(home, {}).values()
+    def of(self, tenant: Tenant) -> list[Subscriber]:
+        """Return all readers of a tenant. One that watches several subjects is listed for each."""
+        groups = self.by_tenant.get(tenant, {}).values()
         return [subscriber for group in groups for subscriber in group]
 
     def close(self) -> None:
         """End all subscriptions with NotPrimary, so that their clients reconnect to the shard's next owner."""
-        for home in list(self.by_home):
-            for subscriber in self.of(home):
+        for tenant in list(self.by_tenant):
+            for subscriber in self.of(tenant):
                 subscriber.abandon()
 
 
 class Subscriber(ABC):
     """One client's subscription to a task or thread. It calls `wake(self)` whenever `pull` may have new data."""
 
-    def __init__(self, followers: Followers, home: Home, wake: Callable[[Subscriber], None]) -> None:
-        self.home = home
+    def __init__(self, subscribers: Subscribers, tenant: Tenant, wake: Callable[[Subscriber], None]) -> None:
+        self.tenant = tenant
         self.subjects: set[str] = set()
-        """The task ids and thread keys that this subscriber is notified about. Change it with `Followers.watch`."""
-        self._followers = followers
+        """The task ids and thread keys that this subscriber is notified about. Change it with `Subscribers.watch`."""
+        self._subscribers = subscribers
         self._wake = wake
         self._is_ending = False
         """Whether the subscription has stopped reading. `_end` is set once the final record or error is durable."""
@@ -101,7 +101,7 @@ class Subscriber(ABC):
 
     def close(self) -> None:
         """Stop following."""
-        self._followers.watch(self, set())
+        self._subscribers.watch(self, set())
         self._is_ending = True
 
     def abandon(self) -> None:

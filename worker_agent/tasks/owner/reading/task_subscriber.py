@@ -16,13 +16,13 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.features.tasks.model import FINAL_STATES
 from worker_agent.tasks.owner import lifecycle
-from worker_agent.tasks.owner.followers import Followers, Subscriber
 from worker_agent.tasks.owner.outbox import Outbox
 from worker_agent.tasks.owner.reading.output import OutputCursor
 from worker_agent.tasks.owner.reading.queries import Queries
 from worker_agent.tasks.owner.reading.reasons import Reasons
-from worker_agent.tasks.owner.store.home import Home
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.tenant import Tenant
+from worker_agent.tasks.owner.subscribers import Subscriber, Subscribers
 from worker_agent.tasks.owner.views import publish
 
 
@@ -36,24 +36,24 @@ class _OutputSource(NamedTuple):
 _OWN_OUTPUT = _OutputSource("", 0)
 
 
-class TaskFollower(Subscriber):
+class TaskSubscriber(Subscriber):
     """Follows a task. It starts after the cursor `after`, which is None for a reader that wants only the end."""
 
     def __init__(
         self,
-        home: Home,
+        tenant: Tenant,
         row: TaskRow,
         *,
         after: TaskOutput | None,
         wake: Callable[[Subscriber], None],
         clock: Clock,
         table: TaskTable,
-        followers: Followers,
+        subscribers: Subscribers,
         outbox: Outbox,
         queries: Queries,
         reasons: Reasons,
     ) -> None:
-        super().__init__(followers, home, wake)
+        super().__init__(subscribers, tenant, wake)
         self._clock = clock
         self._table = table
         self._outbox = outbox
@@ -65,7 +65,7 @@ class TaskFollower(Subscriber):
         """The task that is being read. For a pipeline item, it moves on to the later stages."""
         self._cursor: OutputCursor | None = None
         if after is not None:
-            self._cursor = OutputCursor(table, home, after=after, watch=partial(followers.watch, self))
+            self._cursor = OutputCursor(table, tenant, after=after, watch=partial(subscribers.watch, self))
         self._durable_source = _OWN_OUTPUT
         self._told_obstacle = ""
         self._told_notice = ""
@@ -101,7 +101,7 @@ class TaskFollower(Subscriber):
         elif self._end is not None:
             update.error.CopyFrom(encode_error(self._end))
         while not self._is_ending:
-            row = self._table.row(self.home, self._stage_id)
+            row = self._table.row(self.tenant, self._stage_id)
             if row is None:
                 self._end_later(self._table.not_found(self._item.id))
                 return
@@ -112,8 +112,8 @@ class TaskFollower(Subscriber):
                 self._stage_id = task.next_task_id
                 if self._cursor:
                     self._cursor.end_stage()
-            elif task.state in FINAL_STATES and not self._outbox.has_unborn_children(self.home, task.id):
-                self._end_later(self._queries.describe(self.home, row, self._item.id))
+            elif task.state in FINAL_STATES and not self._outbox.has_unborn_children(self.tenant, task.id):
+                self._end_later(self._queries.describe(self.tenant, row, self._item.id))
             else:
                 self._pull_waits(task, update)
                 return
@@ -124,8 +124,8 @@ class TaskFollower(Subscriber):
         durable = self._durable_source
         if task.taker_id != durable.taker_id or task.output_offset != durable.output_offset:
             # A failover that undid this change would leave the reader's cursor pointing into another task's output.
-            self._followers.watch(self, self.subjects | {task.id})
-            self.home.later(self._on_source_durable, _OutputSource(task.taker_id, task.output_offset))
+            self._subscribers.watch(self, self.subjects | {task.id})
+            self.tenant.later(self._on_source_durable, _OutputSource(task.taker_id, task.output_offset))
             return False
         has_more = cursor.read(row, update)
         if has_more:
@@ -140,7 +140,7 @@ class TaskFollower(Subscriber):
         """Subscribe to an unfinished task's changes, and add any new waiting reason and questions to `update`."""
         if task.id not in self.subjects:
             source_id = self._cursor.source_id if self._cursor else ""
-            self._followers.watch(self, {task.id, source_id or task.id})
+            self._subscribers.watch(self, {task.id, source_id or task.id})
         obstacle = self._reasons.obstacle(task)
         if obstacle and obstacle.reason != self._told_obstacle:  # It vanishes during each retry, which is no news.
             update.waiting_reason = obstacle.reason
@@ -149,13 +149,13 @@ class TaskFollower(Subscriber):
             if notice != self._told_notice:
                 update.notice = notice
                 self._told_notice = notice
-        questions = self._queries.open_questions(self.home, task) if self._cursor else []
+        questions = self._queries.open_questions(self.tenant, task) if self._cursor else []
         if questions:
             update.questions.extend(each for each in questions if each.id not in self._told_questions)
             self._told_questions = {each.id for each in questions}
 
     def _end_later(self, end: Task | CoordinatorError) -> None:
         # Stay registered, so that `abandon` is called if the owner is discarded first.
-        self._followers.watch(self, {self._stage_id})
+        self._subscribers.watch(self, {self._stage_id})
         self._is_ending = True
-        self.home.later(self._finish, end)
+        self.tenant.later(self._finish, end)
