@@ -1,7 +1,7 @@
 """The primary's record of each secondary's progress, and its in-memory log tail.
 
     DISCONNECTED  no stream                                PeerConnected -> PROBING
-    PROBING       waiting for the secondary's position      ReplicaPosition -> STREAMING or STUCK
+    PROBING       waiting for the secondary's position     ReplicaPosition -> STREAMING or STUCK
     STREAMING     sending records, and chunks of a copy
     STUCK         its log cannot be continued, or the      the masters remove it or abort its move
                   rows for its copy cannot be read

@@ -12,10 +12,10 @@
 - Reconfiguration without a pause. A primary keeps serving in the next epoch if it already requires all replicas of that
   epoch. No other primary can have served in between, because it would have needed this worker's ack.
 
-    role      entered on
-    Primary   assignment as primary in a new epoch, or a Handoff from the previous primary (handoff.py)
-    Secondary    any other assignment, or a message or refusal with a higher epoch
-    lost      a corrupt store or missing data; the replica follows no primary and reports LOST
+    role       entered on
+    Primary    assignment as primary in a new epoch, or a Handoff from the previous primary (handoff.py)
+    Secondary  any other assignment, or a message or refusal with a higher epoch
+    lost       a corrupt store or missing data; the replica follows no primary and reports LOST
 
 `started_at` is the latest time at which this worker may have granted a lease unknown to this instance: process startup,
 or when the shard's previous instance was dropped.
