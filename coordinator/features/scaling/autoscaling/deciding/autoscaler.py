@@ -162,7 +162,11 @@ class Autoscaler:
         if seen.metrics.get("elastic_instances"):
             self.obstacle = self._obstacles.add(seen.now_s, seen.metrics, seen.around)
         demand = self._tracker.add(
-            seen.now_s, seen.metrics, startup_s=seen.fleet.startup_s, slots_for=self._sizer.slots_for
+            seen.now_s,
+            seen.metrics,
+            startup_s=seen.fleet.startup_s,
+            slots_for=self._sizer.slots_for,
+            slots_used=self._sizer.slots_used,
         )
 
         is_above_target = self._sizer.instances_for(demand.stable) > seen.fleet.ready

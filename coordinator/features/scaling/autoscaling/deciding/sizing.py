@@ -57,6 +57,11 @@ class Sizer:
         """Whether the pool is elastic, and busy enough for its utilization to decide."""
         return self._load.instances_needed is not None
 
+    @property
+    def slots_used(self) -> float:
+        """The instances that the tasks of an elastic pool have lately used; 0 in another pool."""
+        return self._load.instances_used
+
     def observe(self, seen: ScalingInputs) -> None:
         """Update the measurements from the latest metrics."""
         if seen.metrics.get("elastic_instances"):

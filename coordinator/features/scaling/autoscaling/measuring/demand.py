@@ -84,9 +84,20 @@ class DemandTracker:
         self._sla_s = CLASSES[DEFAULT_PRIORITY].sla_s
 
     def add(
-        self, now_s: float, metrics: Mapping[str, float], *, startup_s: float, slots_for: Callable[[float], float]
+        self,
+        now_s: float,
+        metrics: Mapping[str, float],
+        *,
+        startup_s: float,
+        slots_for: Callable[[float], float],
+        slots_used: float = 0.0,
     ) -> Demand:
-        """Add a sample, which must contain busy_slots and queue_depth. `slots_for` converts its tasks to slots."""
+        """Add a sample, which must contain busy_slots and queue_depth.
+
+        Args:
+            slots_for: Converts the sample's tasks to slots.
+            slots_used: The instances that the tasks of an elastic pool were measured to use.
+        """
         if "sla_time" in metrics:
             # The strictest recent SLA counts. The peak of the negated values is their minimum.
             self._sla_s = -self._urgency.add(now_s, -metrics["sla_time"] / 1_000)
@@ -96,11 +107,15 @@ class DemandTracker:
         wanted_tasks = _wanted_tasks(metrics, self._sla_s)
         wanted_slots = slots_for(wanted_tasks)
         current = working_share * wanted_slots
+        if not metrics.get("tasks_stuck"):
+            # A task that waits for a provider uses nothing, so what is used is the others'. One that hangs may spin.
+            current = max(current, min(slots_used, wanted_slots))
         if metrics["queue_depth"] or metrics.get("request_rate"):
             current = max(current, ACTIVE_SLOTS_MIN)
         occupied = current
         if stalled:
-            occupied += stalled * (wanted_slots / wanted_tasks)
+            stalled_slots = stalled * (wanted_slots / wanted_tasks)
+            occupied = max(current, working_share * wanted_slots + stalled_slots)
 
         tasks = working_share * wanted_tasks
         stable = self._stable.add(now_s, current)

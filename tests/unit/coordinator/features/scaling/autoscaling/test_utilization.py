@@ -150,6 +150,14 @@ def test_a_shared_bottleneck_stops_an_elastic_pool() -> None:
     assert len(pool.changes) <= 2
 
 
+@pytest.mark.parametrize(("percent", "grows"), [(100, True), (40, False)])
+def test_throttled_tasks_do_not_hide_what_the_others_use(percent: int, grows: bool) -> None:
+    """Half of the tasks wait for a provider. They use no CPU time, so all that is measured is the others' demand."""
+    pool = ChatPool(2)
+    pool.chat(120, 200, throttled_slots=100, app_utilization=percent, cpu_percent=percent)
+    assert (pool.scale.desired > 2) == grows
+
+
 def test_one_long_task_does_not_keep_adding_instances() -> None:
     """It fills whichever instance it runs on."""
     pool = ChatPool(1, fitting=1)
