@@ -12,8 +12,7 @@ from coordinator.common.model import Monotonic
 from coordinator.common.model.errors import CorruptData, NotPrimary, OutcomeUnknown, Overloaded
 from tests.sim.replica.store import SimStore, payload_of
 from tests.support.drivers.replica import PROMISE_S, SHARD, TIMES, Cluster, Node
-from worker_agent.cluster.replication import in_flight
-from worker_agent.cluster.replication import secondary as replica_secondary
+from worker_agent.cluster.replication import in_flight, progress
 from worker_agent.cluster.replication.interface import Barrier, PeerConnected, PeerMessage, Progress, SendToPeer
 from worker_agent.cluster.replication.progress import COPY_CHUNKS_MAX
 from worker_agent.cluster.storage.interface import LogRecord
@@ -615,7 +614,7 @@ def test_a_copy_is_no_faster_than_its_receiver() -> None:
 
 def test_a_secondary_that_does_not_acknowledge_is_sent_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is sent from memory without an answer is bounded; what comes after it is read from the log later."""
-    monkeypatch.setattr(replica_secondary, "WINDOW_RECORDS", 10)
+    monkeypatch.setattr(progress, "WINDOW_RECORDS", 10)
     cluster = Cluster("w1", "w2")
     primary = cluster.form("w1", "w2")
     secondary = cluster.nodes["w2"]
