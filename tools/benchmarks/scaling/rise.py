@@ -20,8 +20,11 @@ from tools.dev.models import api_server
 
 PLANNED_NEED = 4.5
 """The step is meant to need so many instances at the target utilization, whatever the speed of the machine."""
-QUIET_REQUESTS = 20
-QUIET_INTERVAL_S = 1.0
+FIRST_REQUESTS = 8
+FIRST_INTERVAL_S = 1.0
+QUIET_REQUESTS = 30
+QUIET_SHARE = 0.6
+"""How full the one instance is while a request's cost is measured. On an emptier one, a turn costs more than later."""
 SAMPLE_S = 1.0
 REQUEST_TIMEOUT_S = 120.0
 
@@ -102,10 +105,17 @@ async def _measure(cluster: LocalCluster, group: PoolGroup, *, load: str, durati
 
 async def _run_quietly(send: Send, group: PoolGroup) -> float:
     """Offer a load that one instance carries, and return the CPU time of a request."""
+    rough_cpu_s = await _run_evenly(send, group, count=FIRST_REQUESTS, interval_s=FIRST_INTERVAL_S)
+    interval_s = rough_cpu_s / (QUIET_SHARE * INSTANCE_CORES)
+    return await _run_evenly(send, group, count=QUIET_REQUESTS, interval_s=interval_s)
+
+
+async def _run_evenly(send: Send, group: PoolGroup, *, count: int, interval_s: float) -> float:
+    """Send requests at equal intervals, and return the CPU time of each."""
     before_s = group.read_cpu_s()
-    dues_s = [number * QUIET_INTERVAL_S for number in range(QUIET_REQUESTS)]
+    dues_s = [number * interval_s for number in range(count)]
     await _offer(send, dues_s, risen_s=time.monotonic())
-    return (group.read_cpu_s() - before_s) / QUIET_REQUESTS
+    return (group.read_cpu_s() - before_s) / count
 
 
 async def _offer(send: Send, dues_s: list[float], *, risen_s: float) -> list[Request]:
