@@ -11,7 +11,6 @@ from inspect import iscoroutinefunction
 from typing import Any
 from weakref import WeakValueDictionary
 
-# `Context` imports these on first use. By then a deployment may have replaced their files.
 from coordinator.common.model.errors import QuotaTooSmall
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value, store_value
@@ -24,12 +23,12 @@ from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.errors import NonDeterministic, PermanentError, RetryAfter, Suspended, Throttled
 from worker_agent.handler.argument_trial import ArgumentDecoder
 from worker_agent.handler.leftovers import describe_leftovers
+from worker_agent.handler.model_clients import preload
 from worker_agent.runtime.app_code import handler_package
 from worker_agent.runtime.batching import TaskBatcher
 from worker_agent.runtime.browser.pool import BrowserPool
 from worker_agent.runtime.cache.tiered import TieredCache
 from worker_agent.runtime.invoke import invoke
-from worker_agent.runtime.llm.chat.loading import preload
 from worker_agent.runtime.llm.metered_http.intercept import meter_clients
 from worker_agent.runtime.llm.outages import find_outage
 from worker_agent.runtime.locations import locate_definition, locate_raise

@@ -16,8 +16,8 @@ from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from worker_agent.common.protocol.forking import Prepare
 from worker_agent.handler.leading_imports import Import, find_leading_imports
 from worker_agent.handler.loader import add_app_directory
+from worker_agent.handler.model_clients import import_ahead
 from worker_agent.runtime.app_code import AppCode
-from worker_agent.runtime.llm.chat.loading import import_ahead
 
 _OWN_DESCRIPTORS = 4
 """The number of open file descriptors expected: the three standard streams, and one for listing /proc/self/fd."""
