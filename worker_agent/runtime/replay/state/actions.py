@@ -6,6 +6,10 @@ times, `ctx.take_pending` and calls of `ctx.llm` that do not stream their reply 
 
 from __future__ import annotations
 
+from collections.abc import Container
+
+import msgspec
+
 from worker_agent.runtime.replay.entries.identity import CallIdentity, digest, fingerprint
 from worker_agent.runtime.replay.entries.records import CallRecord
 
@@ -31,3 +35,35 @@ def describe_action(record: CallRecord) -> str:
     if record.kind == "commit":
         return "a commit"
     return f"step {record.name!r}"
+
+
+class ActionTracker(msgspec.Struct):
+    """Follows a journal's entries, to tell whether an action has followed a read.
+
+    The start of a wait is an action only once it has been sent, because until then nobody can have seen its question.
+    So it does not become `last_action`, and `action_after` checks it each time.
+    """
+
+    last_action: CallRecord | None = None
+    since_action: list[CallRecord] = []
+    """The entries of the calls that have ended after `last_action`, oldest first."""
+
+    def add(self, record: CallRecord) -> None:
+        """Take note of the journal's next entry."""
+        if record.kind in ("value", "revision"):  # These are not calls of the handler.
+            return
+        if record.kind in ("read", "wait") or not is_action(record):
+            self.since_action.append(record)
+            return
+        self.last_action = record
+        self.since_action = []
+
+    def action_after(self, number: int, *, unsent: Container[CallRecord]) -> CallRecord | None:
+        """Return the entry of an action that follows entry `number`, or None."""
+        for record in self.since_action:
+            is_later_wait = record.kind == "wait" and record.number > number
+            if is_later_wait and record not in unsent:
+                return record
+        if self.last_action and self.last_action.number > number:
+            return self.last_action
+        return None
