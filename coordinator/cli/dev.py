@@ -97,7 +97,8 @@ def dev(
     whatever the app. To start afresh, delete that directory.
 
     Masters listen on ports from 7101 (gRPC), 7151 (Raft) and 7201 (HTTP); workers from 7301 (gRPC), 7351 (peer),
-    7401 (HTTP) and 7501 (gateway). The dashboard uses port 7100, or another if that is taken.
+    7401 (HTTP) and 7501 (gateway). A cluster in another --dir gets free ports instead, so that it can run beside this
+    one. The dashboard uses port 7100, or another if that is taken.
 
     With --full and without --app, it has fifteen example cron jobs, which do nothing.
 
@@ -209,7 +210,9 @@ def _run_cluster(
     count = workers or (len(saved.workers) if saved else 3 if is_full else 1)
     worker_ids = [f"w{number}" for number in range(1, count + 1)]
     consul = _own_consul(directory, DEFAULT_PORTS) if use_consul else None
-    config = quickstart.with_workers(saved or quickstart.default_config(is_full=is_full), count)
+    has_standard_ports = directory.resolve() == quickstart_config().parent.resolve()
+    config = saved or quickstart.default_config(is_full=is_full, has_standard_ports=has_standard_ports)
+    config = quickstart.with_workers(config, count, has_standard_ports=has_standard_ports)
     config = quickstart.with_discovery(config, consul.address if consul else None)
     if is_full and not saved and not app:
         config = quickstart.with_example_jobs(config)

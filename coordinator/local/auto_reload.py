@@ -122,7 +122,7 @@ class _AutoReloader:
         return ""
 
     def _forget_exited_workers(self) -> None:
-        """Leave out the workers that the developer has killed, as the tutorial does. Nothing starts them again."""
+        """Leave out the workers that the developer has killed. Nothing starts them again."""
         for worker_id in list(self._apps):
             if self._cluster.process(worker_id).exit_status is not None:
                 del self._apps[worker_id]

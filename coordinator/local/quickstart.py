@@ -2,6 +2,9 @@
 
 The directory is that of a LocalCluster plus `quickstart.json`. This marker is written first, so that a directory with
 other files is never reused. Users may edit `cluster.toml` between starts.
+
+Only the cluster in the default directory has the standard ports, which the guides name. Any other gets free ones when
+it is created, and keeps them. So clusters in different directories can run together, whichever starts first.
 """
 
 from __future__ import annotations
@@ -30,8 +33,9 @@ from coordinator.features.cron.model import PRIORITY_CLASSES, CronJobSpec
 from coordinator.features.quotas.policy import DEV_PROFILE
 from coordinator.local.daemons import running_with
 from coordinator.local.errors import LocalError
-from coordinator.local.local_cluster import LocalCluster, WaitTimeout, wait_until
+from coordinator.local.local_cluster import LocalCluster, WaitTimeout, make_config, wait_until
 from coordinator.local.machine import master_at, save_config
+from coordinator.local.ports import free_ports
 
 MARKER_NAME = "quickstart.json"
 READY_TIMEOUT_S = 60.0
@@ -56,9 +60,12 @@ _EXAMPLE_LOOPS = (
 )
 
 
-def default_config(*, is_full: bool) -> ClusterConfig:
-    """Build the configuration of a new quickstart on fixed ports, with one master or three."""
-    masters = tuple(master_at(f"m{index + 1}", LOOPBACK, index) for index in range(3))
+def default_config(*, is_full: bool, has_standard_ports: bool) -> ClusterConfig:
+    """Build the configuration of a new quickstart, with one master or three."""
+    if has_standard_ports:
+        masters = tuple(master_at(f"m{index + 1}", LOOPBACK, index) for index in range(3))
+    else:
+        masters = make_config(masters=3, workers=0).masters
     config = ClusterConfig(name="quickstart", masters=masters, backup=BackupSettings(warn_if_missing=False))
     if is_full:
         return config
@@ -98,16 +105,32 @@ def with_discovery(config: ClusterConfig, consul_address: str | None) -> Cluster
     return replace(config, discovery=DiscoverySettings(backend="consul", consul=consul))
 
 
-def with_workers(config: ClusterConfig, count: int) -> ClusterConfig:
-    """Add whichever of the workers w1 to w`count` are missing, on fixed ports."""
+def with_workers(config: ClusterConfig, count: int, *, has_standard_ports: bool) -> ClusterConfig:
+    """Add whichever of the workers w1 to w`count` are missing."""
     workers = {worker.id: worker for worker in config.workers}
     for number in range(1, count + 1):
-        name, grpc, http = f"w{number}", f"127.0.0.1:{7300 + number}", f"127.0.0.1:{7400 + number}"
-        gateway = config.worker.gateway_address and f"127.0.0.1:{7500 + number}"
-        workers.setdefault(
-            name, replace(config.worker, id=name, grpc_address=grpc, http_address=http, gateway_address=gateway)
-        )
+        if f"w{number}" not in workers:
+            workers[f"w{number}"] = _new_worker(config.worker, number, has_standard_ports=has_standard_ports)
     return replace(config, workers=tuple(workers[name] for name in sorted(workers)))
+
+
+def _new_worker(defaults: WorkerSettings, number: int, *, has_standard_ports: bool) -> WorkerSettings:
+    if has_standard_ports:
+        grpc_port = 7300 + number
+        http_port = 7400 + number
+        gateway_port = 7500 + number
+    else:
+        # The worker picks these two at each start. The gateway's is saved, so that an open chat page can reconnect.
+        grpc_port = 0
+        http_port = 0
+        [gateway_port] = free_ports(1)
+    return replace(
+        defaults,
+        id=f"w{number}",
+        grpc_address=f"{LOOPBACK}:{grpc_port}",
+        http_address=f"{LOOPBACK}:{http_port}",
+        gateway_address=f"{LOOPBACK}:{gateway_port}" if defaults.gateway_address else "",
+    )
 
 
 def save_directory(directory: Path, config: ClusterConfig) -> None:

@@ -214,7 +214,7 @@ def test_import_failure_names_file_and_line(prepared: Path, tmp_path: Path, monk
 
 
 def test_full_is_refused_after_a_small_cluster(prepared: Path) -> None:
-    """A reader who comes from the README would otherwise kill the only worker in the tutorial."""
+    """Otherwise somebody who tries a failover would kill the only master."""
     done = run_clusterctl("dev", "--full", "--dir", prepared)
     assert done.returncode == 1
     assert f"the cluster in {prepared} has one; delete that directory" in done.stderr
@@ -222,7 +222,7 @@ def test_full_is_refused_after_a_small_cluster(prepared: Path) -> None:
 
 def test_only_the_quickstart_is_large() -> None:
     """`clusterctl dev` has one master and no jobs, and tools/quickstart asks for three."""
-    small = default_config(is_full=False)
+    small = default_config(is_full=False, has_standard_ports=True)
     assert (len(small.masters), small.cron.jobs) == (1, ())
     assert "--full" in clusterctl_arguments("quickstart", [])
 
@@ -301,17 +301,17 @@ def test_packaged_jobs_match_the_example_configuration() -> None:
     """The installed package has the jobs of the cluster.toml in the repository, without the assistant's tasks."""
     loops = load(ROOT / "cluster.toml").cron.jobs
     expected = tuple(replace(job, task="", fan_out=False, python="time:time") for job in loops)
-    assert with_example_jobs(default_config(is_full=True)).cron.jobs == expected
+    assert with_example_jobs(default_config(is_full=True, has_standard_ports=True)).cron.jobs == expected
 
 
 def test_saved_configuration_is_reloaded(tmp_path: Path) -> None:
     """A saved configuration loads unchanged, and more workers can be added to it."""
-    config = with_workers(default_config(is_full=True), 2)
+    config = with_workers(default_config(is_full=True, has_standard_ports=True), 2, has_standard_ports=True)
     save_directory(tmp_path / "new", config)
     again = load_config(tmp_path / "new", MARKER_NAME)
     assert again == config
     assert again is not None
-    assert [worker.grpc_address for worker in with_workers(again, 3).workers][-1] == "127.0.0.1:7303"
+    assert with_workers(again, 3, has_standard_ports=True).workers[-1].grpc_address == "127.0.0.1:7303"
     assert load_config(tmp_path / "nothing", MARKER_NAME) is None
 
 
