@@ -46,8 +46,12 @@ class Terminal:
         wait_until(lambda: subprocess.call(command, stdin=subprocess.DEVNULL) == 0, script, timeout_s)
 
     @contextmanager
-    def running(self, script: str, until: str = "", timeout_s: float = WAIT_S) -> Iterator[None]:
-        """Start a script, and wait until its output matches `until`. After the block, interrupt its current command."""
+    def running(self, script: str, until: str = "", timeout_s: float = WAIT_S) -> Iterator[Path]:
+        """Start a script, and wait until its output matches `until`. After the block, interrupt its current command.
+
+        Yields:
+            The file that gets its output.
+        """
         command = [*self._bash, f"{script}\nexit"]  # Otherwise the last command would replace Bash.
         with (
             tempfile.NamedTemporaryFile() as log,
@@ -60,7 +64,7 @@ class Terminal:
 
             try:
                 wait_until(has_started, f"{script} prints {until!r}", timeout_s)
-                yield
+                yield Path(log.name)
             finally:
                 _interrupt(process)
                 sys.stdout.write(f"$ {script}\n{Path(log.name).read_text()[-4000:]}")

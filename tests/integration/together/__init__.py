@@ -10,6 +10,6 @@ falls. The pool may have four instances, and otherwise scales by the defaults. T
 worker: all hosts share a few cores, and the autoscaler adds no instance to a machine whose cores are busy, so here the
 pool must run out of slots before it runs out of CPU time. The benchmark covers the other case.
 
-Two shorter campaigns share instances.py: test_tutorial_agent.py for the guard, approvals and control messages, and
+Two shorter campaigns share instances.py: test_booking_agent.py for the guard, approvals and control messages, and
 test_graph_questions.py for LangGraph's interrupts.
 """

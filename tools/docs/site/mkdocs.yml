@@ -79,6 +79,7 @@ nav:
           - agents/tools.md
           - agents/steps.md
           - agents/waiting.md
+          - agents/payments.md
           - agents/schedules.md
           - agents/messages.md
           - agents/testing.md

@@ -16,38 +16,33 @@ from coordinator.local.quickstart import save_directory
 from tests.integration.tools.docs.reader import Reader
 from tests.support.samples import PAGES, RUNNABLE, Sample, page_name, read_samples
 from tests.support.servers.programs import GRPCURL, require_program
-from tools.docs.site.pages import DOCS
 from worker_agent.testing import StandInModel
 
 pytestmark = pytest.mark.full
-
-TUTORIAL = DOCS / "tutorial.md"
 
 
 def samples(page: Path) -> list[Sample]:
     return [each for each in read_samples(page) if not each.reason and not each.runner]
 
 
-GUIDES = [page for page in PAGES if page != TUTORIAL and any(each.language in RUNNABLE for each in samples(page))]
+GUIDES = [page for page in PAGES if any(each.language in RUNNABLE for each in samples(page))]
 # The pages that use the example agent come first, so that they need no reload.
 GUIDES.sort(key=lambda page: any(each.file.endswith(".py") for each in samples(page)))
 
 
 @pytest.fixture(scope="module")
-def running(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, chromium_binary: Path, bubblewrap: None
-) -> Iterator[Reader]:
+def running(tmp_path_factory: pytest.TempPathFactory, chromium_binary: Path, bubblewrap: None) -> Iterator[Reader]:
     """A small quickstart on free ports, in a home directory of its own, with the stand-in model.
 
-    It has one worker unless a test asks for more, because each one imports the app again after every edit.
+    It has one worker, because each one imports the app again after every edit.
     """
     home, gateway = tmp_path_factory.mktemp("home"), f"127.0.0.1:{free_ports(1)[0]}"
-    config = make_config(1, getattr(request, "param", 1))
+    config = make_config(1, 1)
     config = replace(
         config,
-        placement=replace(config.placement, shards=4, replicas=len(config.workers)),
+        placement=replace(config.placement, shards=4, replicas=1),
         browser=replace(config.browser, executable=str(chromium_binary)),
-        workers=(replace(config.workers[0], gateway_address=gateway), *config.workers[1:]),
+        workers=(replace(config.workers[0], gateway_address=gateway),),
     )
     grpcurl = require_program(GRPCURL)
     # The cluster starts its own stand-in. This one is for the reader's commands, such as `clusterctl models check`.
@@ -94,15 +89,3 @@ def reader(running: Reader) -> Reader:
 def test_a_guide(reader: Reader, page: Path) -> None:
     reader.follow(samples(page), is_first=True)
     reader.follow(samples(page), is_first=False)
-
-
-@pytest.mark.parametrize("running", [2], indirect=True, ids=["two workers"])
-def test_the_tutorial(reader: Reader) -> None:
-    """It kills a worker."""
-    steps = samples(TUTORIAL)
-    reader.follow(steps, is_first=True)
-    reader.wait_for("reminded ann")
-    reader.stop()
-    reader.start()
-    # The agent refuses to pay for one seat twice.
-    reader.follow([each._replace(code=each.code.replace("12A", "14C")) for each in steps], is_first=False)

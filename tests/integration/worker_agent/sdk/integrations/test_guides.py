@@ -194,3 +194,39 @@ async def test_a_graph_takes_the_next_message_as_its_answer() -> None:
         assert await say(tester, "track", "And the other?") == "Order number?"
         await tester.reset("a", user="ann")
         assert await say(tester, "track", "Hello") == "Order number?"
+
+
+async def test_a_reminder_comes_once() -> None:
+    async with AppTester(load(file_of("schedules.md"))["app"]) as tester:
+        await tester.run("remind", {"text": "Go!", "delay_s": 60}, user="ann")
+        await tester.advance(3600)
+        assert [each.text for each in tester.transcript("main", user="ann")].count("Go!") == 1
+
+
+async def test_the_tutorials_facts_reach_only_their_users_prompts() -> None:
+    async with AppTester(load(file_of("../tutorial.md"))["app"], model=StandInModel(default=texts)) as tester:
+        await tester.post("chat", "remember I like opera", user="ann", thread="other")
+        assert "I like opera" in await say(tester, "chat", "Hi")
+        assert "I like opera" not in await say(tester, "chat", "Hi", user="bob")
+
+
+class SlowBank:
+    """Takes the money, and then times out."""
+
+    def __init__(self) -> None:
+        self.payments: list[str] = []
+
+    def pay(self, seat: str) -> None:
+        self.payments.append(seat)
+        raise TimeoutError("no response")
+
+
+async def test_the_tutorial_does_not_repeat_a_payment_that_raises() -> None:
+    bank = SlowBank()
+    page = load(file_of("../tutorial.md"))
+    page["pay"] = bank.pay
+    async with AppTester(page["app"]) as tester:
+        turn = await tester.post("chat", "book 12A", user="ann", thread="a")
+        with pytest.raises(TaskFailed):
+            await approve(tester, turn)
+    assert bank.payments == ["12A"]

@@ -1,4 +1,4 @@
-"""The tutorial's agent is as safe as the page says, with a model that calls its tools."""
+"""The agent of the guide to payments is as safe as the page says, with a model that calls its tools."""
 
 import asyncio
 from typing import Any
@@ -52,7 +52,7 @@ class BoxOffice:
             await asyncio.Event().wait()
 
     def serve(self, *script: Any) -> AppTester:
-        page = load(file_of("../tutorial.md"))
+        page = load(file_of("payments.md"))
         page.update(reserve=self.reserve, pay=self.pay, release=self.release)
         return AppTester(page["app"], model=StandInModel(list(script)))
 
@@ -160,21 +160,7 @@ async def test_later_prompts_have_only_what_the_guard_returned() -> None:
 
 @pytest.mark.parametrize("separator", ["", " ", "-", ".", "  ", "\N{NO-BREAK SPACE}", "\r\n", " - "])
 async def test_the_guard_masks_every_digit_of_a_card(separator: str) -> None:
-    check = load(file_of("../tutorial.md"))["check"]
+    check = load(file_of("payments.md"))["check"]
     card = separator.join(["4242"] * 4)
     assert await check(None, f"Use {card} for 12A", []) == "Use [card] for 12A"
     assert await check(None, f"Order 1234567890 {card}", []) == "Order [card]"
-
-
-async def test_a_fact_reaches_only_its_own_users_threads() -> None:
-    async with BoxOffice().serve(ToolCall("remember", {"fact": "likes opera"}), "Noted.", texts, texts) as tester:
-        await tester.post("assistant", "Remember that", user="ann", thread="other")
-        assert "likes opera" in await say(tester, "assistant", "Hi")
-        assert "likes opera" not in await say(tester, "assistant", "Hi", user="bob")
-
-
-async def test_a_reminder_comes_once_to_its_thread() -> None:
-    async with BoxOffice().serve(ToolCall("remind", {"text": "Go!", "delay_s": 60}), echo) as tester:
-        await say(tester, "assistant", "Remind me")
-        await tester.advance(3600)
-        assert [each.text for each in tester.transcript("a", user="ann")].count("Go!") == 1
