@@ -94,6 +94,15 @@ class ClusterLocator:
         """Load the client's credentials. Return None for a plaintext cluster."""
         directory = self.find_certificates()
         if not (directory is not None and self.addresses) and (config := self.load_config()):
+            path = self.find_config()
+            if directory is None and path is not None and _lacks_certificates(path):
+                # More often than a new cluster, this is the wrong file, such as the checkout's example.
+                problem = (
+                    f"{path.absolute()} describes a cluster that is not set up here: {config.security.directory} "
+                    "does not exist; to use an existing cluster, run this in its directory, "
+                    "or pass --config or --certificate-directory; to set up this one, see tools/docs/deploy/by-hand.md"
+                )
+                raise ConfigError([problem])
             return client_credentials(config, self.identity_name, directory)
         if directory is None:
             raise ConfigError(

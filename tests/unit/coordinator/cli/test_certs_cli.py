@@ -24,6 +24,7 @@ from coordinator.common.tls.certificates import Identity, Role, create_ca, descr
 from coordinator.common.tls.provision import ensure, ensure_cluster, has_valid_certificate
 from coordinator.local.errors import LocalError
 from coordinator.local.local_worker import LocalWorker
+from tools.dev.environment import ROOT
 
 NOW = datetime.datetime.now(datetime.UTC)
 MASTERS = (MasterSettings("m1", "127.0.0.1:7101", "127.0.0.1:7151", "127.0.0.1:7201"),)
@@ -105,6 +106,7 @@ def test_missing_client_certificate_error_gives_advice(place: Path, capsys: pyte
     """The error differs for no certificate, several certificates, and a missing named one."""
     assert "no cluster configuration or client certificate found" in failed(capsys, "status")
     (place / "cluster.toml").write_text(render(CONFIG))
+    (place / "certificates").mkdir()
     assert "no operator-*.crt found" in failed(capsys, "status")
     ensure(place / "certificates", "fleet", [(Role.OPERATOR, "ann"), (Role.OPERATOR, "bob"), (Role.READER, "eve")])
     assert "found operator-ann, operator-bob; select one with --as NAME" in failed(capsys, "status")
@@ -114,6 +116,18 @@ def test_missing_client_certificate_error_gives_advice(place: Path, capsys: pyte
         found = Session(identity_name=name).credentials()
         assert found is not None
         assert found.identity.role is Role.READER
+
+
+@pytest.mark.parametrize("command", ["masters list", "nodes join w4", "nodes leave w4"])
+def test_the_example_configuration_is_not_taken_for_a_cluster(
+    place: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], command: str
+) -> None:
+    """In the checkout, a new certificate would be of no use: the reader's cluster is in another directory."""
+    monkeypatch.chdir(ROOT)
+    said = failed(capsys, *command.split())
+    assert f"{ROOT / 'cluster.toml'} describes a cluster that is not set up here" in said
+    assert "run this in its directory" in said
+    assert "certs issue" not in said
 
 
 def test_certificate_lookup_precedence(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
