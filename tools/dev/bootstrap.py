@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -28,6 +30,7 @@ from tools.dev.environment import (
     InstallError,
     cache_directory,
     ensure_environment,
+    find_active_clusterctl,
     find_runtime_environment,
     install_locked,
     python_of,
@@ -51,7 +54,8 @@ usage: tools/node-join --id ID [--dir DIRECTORY] [--config FILE] [--timeout SECO
 
 Start the worker ID on this machine, and wait until it has its share of the shards.
 With --join, put a join token into the variable CLUSTER_JOIN_TOKEN.
-The first run installs the package. For all options, see `clusterctl nodes join --help`.""",
+It installs the package, unless the active environment has it.
+For all options, see `clusterctl nodes join --help`.""",
     "node-leave": """\
 usage: tools/node-leave --id ID [--dir DIRECTORY] [--config FILE] [--timeout SECONDS] [--dry-run] [--force]
 
@@ -119,26 +123,48 @@ def take_token(arguments: list[str]) -> tuple[list[str], dict[str, str]]:
     return rest, {JOIN_TOKEN_VARIABLE: take_join_token(parsed.token)}
 
 
+def find_clusterctl(tool: str) -> Path:
+    """Return the `clusterctl` that a tool runs. Install the package only if the user has not done so.
+
+    The user's installation has the version of their cluster and the libraries of their app, and needs no network.
+    """
+    if active := find_active_clusterctl():
+        print(f"using {active}", file=sys.stderr)
+        return active
+    directory = cache_directory() / "environments"
+    # Leaving runs no app, so any Python will do, and a machine that is being retired may be unable to install.
+    installed = find_runtime_environment(ROOT, directory) if tool == "node-leave" else None
+    environment = installed or ensure_environment(ROOT, directory)
+    return python_of(environment).with_stem("clusterctl")
+
+
+def install_consul(arguments: list[str]) -> None:
+    """Find or download Consul and print its path. Tell a person how to put it on the PATH."""
+    description = "Find or download Consul and print its path."
+    argparse.ArgumentParser(prog="tools/install-consul", description=description).parse_args(arguments)
+    consul = debian_package.install(debian_package.CONSUL)
+    print(consul)
+    if sys.stdout.isatty() and shutil.which("consul") is None:
+        directory = shlex.quote(str(consul.parent))
+        print(f'it is not on your PATH; run: export PATH="$PATH":{directory}', file=sys.stderr)
+
+
 def launch(tool: str, arguments: list[str]) -> int:
     """Replace this process with the tool. On Windows, run the tool and return its exit status."""
     token_variable: dict[str, str] = {}
     if tool == "node-join":
         arguments, token_variable = take_token(arguments)
     variables = dict(os.environ) | token_variable
-    develop = tool in MODULES
-    directory = cache_directory() / "environments"
-    # Leaving runs no app, so any Python will do, and a machine that is being retired may be unable to install.
-    installed = find_runtime_environment(ROOT, directory) if tool == "node-leave" else None
-    environment = installed or ensure_environment(ROOT, directory, develop)
-    python = python_of(environment)
     # uv installs no bytecode. Without a cache, every daemon would compile all of its imports on every start.
-    if variables.pop("PYTHONDONTWRITEBYTECODE", "") and develop:
-        variables["PYTHONPYCACHEPREFIX"] = str(environment / "bytecode")  # Still keep the checkout clean.
-    if develop:
+    avoids_bytecode = variables.pop("PYTHONDONTWRITEBYTECODE", "")
+    if tool in MODULES:
+        environment = ensure_environment(ROOT, cache_directory() / "environments", develop=True)
+        if avoids_bytecode:
+            variables["PYTHONPYCACHEPREFIX"] = str(environment / "bytecode")  # Still keep the checkout clean.
         variables["PYTHONPATH"] = str(ROOT)
-        command = [str(python), "-P", "-m", MODULES[tool], *arguments]
+        command = [str(python_of(environment)), "-P", "-m", MODULES[tool], *arguments]
     else:
-        command = [str(python.with_stem("clusterctl")), *clusterctl_arguments(tool, arguments)]
+        command = [str(find_clusterctl(tool)), *clusterctl_arguments(tool, arguments)]
     if tool == "quickstart" and "--consul" in arguments:
         consul = debian_package.install(debian_package.CONSUL)
         variables["PATH"] = os.pathsep.join([*os.get_exec_path(), str(consul.parent)])
@@ -161,9 +187,7 @@ def main(arguments: list[str]) -> int:
         elif tool == "install":
             install_here(arguments)
         elif tool == "install-consul":
-            description = "Find or download Consul and print its path."
-            argparse.ArgumentParser(prog="tools/install-consul", description=description).parse_args(arguments)
-            print(debian_package.install(debian_package.CONSUL))
+            install_consul(arguments)
         elif tool in NODE_HELP and ("--help" in arguments or "-h" in arguments):
             print(NODE_HELP[tool])
         else:

@@ -86,6 +86,23 @@ def find_runtime_environment(root: Path, directory: Path) -> Path | None:
     return None
 
 
+def find_active_clusterctl() -> Path | None:
+    """Return the `clusterctl` of the Python that the user has activated or named, if that has the package.
+
+    A search of the PATH could find Kubernetes' program of the same name.
+    """
+    pythons = [sys.executable]
+    # The launchers prefer the newest Python, which may be outside the active environment.
+    if not os.environ.get("PYTHON"):
+        pythons.insert(0, "python3")
+    script = "from coordinator.local.daemons import program; print(program('clusterctl'))"
+    for python in pythons:
+        with contextlib.suppress(OSError, InstallError):
+            # Without -P, a checkout in the current directory would pass for an installation.
+            return Path(run([python, "-P", "-c", script], "looking for an installation").strip())
+    return None
+
+
 def python_of(environment: Path) -> Path:
     """Return an environment's interpreter."""
     return environment / ("Scripts/python.exe" if os.name == "nt" else "bin/python")

@@ -232,6 +232,31 @@ def test_install_keeps_to_the_active_environment(tmp_path: Path) -> None:
     assert choose_python(tmp_path, {"python3": "pass", "python3.14": "pass"}, "install") == "python3"
 
 
+@pytest.mark.parametrize("tool", ["quickstart", "node-join", "node-leave"])
+def test_a_launcher_uses_the_active_installation(tmp_path: Path, tool: str) -> None:
+    """It installs nothing, although the newest Python on the PATH is another one, which lacks the package."""
+    bare_environment(ROOT, tmp_path / "other", develop=False)
+    (tmp_path / "python3.14").write_text(f'#!/bin/sh\nexec {environments.python_of(tmp_path / "other")} "$@"\n')
+    (tmp_path / "python3.14").chmod(0o755)
+    path = os.pathsep.join([str(Path(sys.executable).parent), str(tmp_path), os.defpath])
+    variables = {"PATH": path, "HOME": str(tmp_path), "PIP_NO_INDEX": "1"}
+    done = subprocess.run([ROOT / "tools" / tool, "--nosuch"], env=variables, capture_output=True, text=True)
+    assert f"using {Path(sys.executable).with_name('clusterctl')}" in done.stderr
+    assert done.returncode == 2, "clusterctl refuses the option"
+    assert not (tmp_path / ".cache" / "coordinator").exists()
+
+
+def test_a_checkout_or_another_clusterctl_is_no_installation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Kubernetes has a program of that name, and Python can import the package from the current directory."""
+    bare_environment(ROOT, tmp_path, develop=False)
+    python = environments.python_of(tmp_path)
+    python.with_name("clusterctl").touch(mode=0o755)
+    monkeypatch.setenv("PATH", str(python.parent))
+    monkeypatch.setattr(sys, "executable", str(python))
+    monkeypatch.chdir(ROOT)
+    assert environments.find_active_clusterctl() is None
+
+
 def test_images_and_launchers_follow_the_newest_supported_python() -> None:
     """A new classifier in pyproject.toml cannot leave them behind."""
     newest = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())[-1]

@@ -46,9 +46,9 @@ from tools.dev import bootstrap
 
 def install(*_):
     report(None)
-    return Path("environment")
+    return Path("clusterctl")
 
-bootstrap.ensure_environment = install
+bootstrap.find_clusterctl = install
 os.execve = lambda path, command, variables: print(json.dumps([command, variables]))
 bootstrap.main(sys.argv[1:])
 """

@@ -106,3 +106,19 @@ def test_missing_apt_gives_a_one_line_error(
     said = capsys.readouterr().err
     assert said == "tools/install-consul: apt-get not found; install Consul and add it to PATH\n"
     assert not (tmp_path / "cache").exists()
+
+
+def test_a_person_is_told_how_to_put_consul_on_the_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A script still gets only the path."""
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    CONSUL.cached.parent.mkdir(parents=True)
+    CONSUL.cached.touch(mode=0o755)
+    assert main(["install-consul"]) == 0
+    assert capsys.readouterr() == (f"{CONSUL.cached}\n", "")
+
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    assert main(["install-consul"]) == 0
+    assert f'export PATH="$PATH":{CONSUL.cached.parent}' in capsys.readouterr().err

@@ -21,22 +21,20 @@ UNSHARE = ["unshare", "--map-root-user", "--net", "--mount-proc", "--pid", "--ki
 
 
 @pytest.mark.campaign
-@pytest.mark.timeout(10 * WAIT_S)  # tools/node-join installs the package.
-def test_a_cluster_is_built_by_hand(tmp_path: Path, consul_binary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.timeout(10 * WAIT_S)
+@pytest.mark.usefixtures("consul_binary")
+def test_a_cluster_is_built_by_hand(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker joins through Consul and leaves again, and no write is lost while the shards move.
 
-    The README's commands run on the same cluster.
+    The README's commands run on the same cluster. The namespace has no network, so no script can install anything.
     """
     if not (shutil.which("ip") and shutil.which("unshare")) or subprocess.call([*UNSHARE, "true"]):
         pytest.skip("needs iproute2 and user namespaces")
     for name in [name for name in os.environ if name.startswith(("CLUSTER_", "CONSUL_"))]:
         monkeypatch.delenv(name)
-    monkeypatch.setenv("PATH", search_path(consul_binary, require_program(GRPCURL)))
-    monkeypatch.setenv("PYTHON", sys.executable)
+    monkeypatch.setenv("PATH", search_path(require_program(GRPCURL)))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.chdir(tmp_path)
-    # This installs the environment that node-join uses too. The namespace reaches no package index.
-    Terminal.local(tmp_path).run(f"{ROOT}/tools/quickstart --help")
 
     writer, join = blocks("deploy/by-hand.md", "5. Join a worker, and watch shards move")
     Path("cluster.toml").write_text(block("deploy/by-hand.md", "1. Describe the cluster"))
@@ -44,6 +42,7 @@ def test_a_cluster_is_built_by_hand(tmp_path: Path, consul_binary: Path, monkeyp
     _, *readme_scripts = blocks("README.md", "Use the cluster")
     steps = [
         "ip link set lo up",
+        block("deploy/by-hand.md", "Before you start"),
         block("deploy/by-hand.md", "2. Issue the certificates"),
         block("deploy/by-hand.md", "3. Start Consul and the masters"),
         block("deploy/by-hand.md", "4. Start two workers"),
@@ -53,7 +52,7 @@ def test_a_cluster_is_built_by_hand(tmp_path: Path, consul_binary: Path, monkeyp
         "curl --silent --noproxy '*' http://127.0.0.1:8500/v1/catalog/service/worker-agent > joined.json",
         block("deploy/by-hand.md", "6. Call the gRPC API"),
         block("deploy/by-hand.md", "7. Let the worker leave"),
-        *(script.replace("tools/", f"{ROOT}/tools/") for script in readme_scripts),
+        *readme_scripts,
         block("deploy/by-hand.md", "8. Stop"),
     ]
     output = Terminal(UNSHARE).run("\n".join(steps).replace("/path/to/checkout", str(ROOT)))

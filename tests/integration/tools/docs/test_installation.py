@@ -23,6 +23,7 @@ from tools.dev import openclaw
 from tools.dev.environment import ROOT, source_copy
 
 INSTALL_S = 10 * WAIT_S
+PATH_WITHOUT_PACKAGE = os.pathsep.join((f"{sys.base_prefix}/bin", os.defpath))
 READY = "Ctrl-C stops"
 CHAT = """clusterctl tasks submit chat --user ann --args '{"message": "hi"}' --wait"""
 
@@ -52,7 +53,7 @@ def test_the_quickstart(home: Path) -> None:
     """The second start has the first one's state. Needs the ports of `clusterctl dev`."""
     (app := home / "app").mkdir()
     (app / "my_agent.py").write_text(file_sample("README.md", "my_agent.py"))
-    first = Terminal.local(app, XDG_CACHE_HOME=home / ".cache", PYTHONPYCACHEPREFIX="")
+    first = Terminal.local(app, PATH=PATH_WITHOUT_PACKAGE, XDG_CACHE_HOME=home / ".cache", PYTHONPYCACHEPREFIX="")
     second = Terminal.local(app, PATH=search_path())
     for number in (1, 2):
         with first.running(f"{ROOT}/" + block("README.md", "On three masters and three workers"), READY, INSTALL_S):
@@ -67,8 +68,7 @@ def test_the_readme_installs_as_the_tutorial_does() -> None:
 @pytest.mark.usefixtures("small_cluster")
 def test_pip_installs_the_package(home: Path) -> None:
     """The tutorial's environment runs tasks."""
-    path = os.pathsep.join((f"{sys.base_prefix}/bin", os.defpath))
-    terminal = Terminal.local(home, PATH=path, PYTHONPYCACHEPREFIX="", PIP_COMPILE="0")
+    terminal = Terminal.local(home, PATH=PATH_WITHOUT_PACKAGE, PYTHONPYCACHEPREFIX="", PIP_COMPILE="0")
     activate = "cd assistant; . .venv/bin/activate\n"
     with source_copy(ROOT) as checkout:
         for _ in range(2):
