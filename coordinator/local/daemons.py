@@ -29,7 +29,7 @@ def program(name: str) -> Path:
     for directory in (sysconfig.get_path("scripts"), user_scripts, None):
         if path := shutil.which(name, path=directory):
             return Path(path)
-    raise LocalError(f"command {name} not found; install the package with `pip install '.[server]'`")
+    raise LocalError(f"command {name} not found; install the package with `pip install '/path/to/checkout[server]'`")
 
 
 def last_line(log: Path) -> str:

@@ -1,6 +1,6 @@
 """A LangGraph agent that remembers each user, streams its replies, and asks before it refunds an order.
 
-pip install 'fleet-coordinator[langgraph]' langchain-openai
+pip install '/path/to/checkout[langgraph]' langchain-openai
 export OPENAI_API_KEY=...
 clusterctl dev --app worker_agent.examples.langgraph_agent:app
 python -m worker_agent.examples.langgraph_agent ann "Please refund order 17."

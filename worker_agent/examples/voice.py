@@ -4,7 +4,7 @@ It answers recordings, such as voice messages. For live calls, see tools/docs/ag
 
 Set OPENAI_API_KEY or OPENAI_BASE_URL. Piper is under the GPL and runs as a separate program.
 
-    pip install 'fleet-coordinator[llm]' faster-whisper piper-tts
+    pip install '/path/to/checkout[llm]' faster-whisper piper-tts
     python -m piper.download_voices en_US-ljspeech-medium
     export PIPER_VOICE=$PWD/en_US-ljspeech-medium.onnx WHISPER_MODEL=base    # a size or a directory
     clusterctl dev --app worker_agent.examples.voice:app --workers 1

@@ -34,7 +34,7 @@ def _apply(name: str, module: ModuleType) -> None:
         unpatched.add(name)
         _log.warning(
             "this release of %s is not supported (%s), so calls through it are not metered or checked; "
-            "install an earlier one, or upgrade fleet-coordinator",
+            "install an earlier one, or a newer checkout of Fleet Coordinator",
             name,
             error,
         )

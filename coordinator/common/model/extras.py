@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
@@ -41,5 +43,9 @@ def requires_extra(extra: str, feature: str) -> Iterator[None]:
 
 
 def install_advice(extra: str) -> str:
-    """Say how to install an extra."""
-    return f"run `pip install 'fleet-coordinator[{extra}]'`"
+    """Say how to add an extra to this installation.
+
+    The command names this Python. The user's `pip` may belong to an environment without the package, where it would
+    fetch whatever an index has under our name.
+    """
+    return f"run `pip --python {shlex.quote(sys.executable)} install 'fleet-coordinator[{extra}]'`"

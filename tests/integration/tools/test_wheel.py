@@ -208,7 +208,7 @@ def test_an_installation_works(wheel: Path, version: str) -> None:
         ("worker", "worker-agent", "--id=w1"),
     ]:
         [line] = account.run(caller / program, argument, status=1).splitlines()
-        assert f"pip install 'fleet-coordinator[{extra}]'" in line
+        assert f"install 'fleet-coordinator[{extra}]'" in line
 
     clusterctl = account.install(python, "server", f"{wheel}[server]") / "clusterctl"
     account.run(clusterctl, "dev", "check")

@@ -9,6 +9,7 @@ from importlib import import_module
 
 from coordinator.common.model import key_hash
 from coordinator.common.model.errors import BackendUnavailable, CoordinatorError, NotPrimary
+from coordinator.common.model.extras import install_advice
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
@@ -140,6 +141,6 @@ def _make_broker(source: SourceSettings) -> Broker:
         import_module("worker_agent.tasks.sources.consumer")
         module = import_module(f"worker_agent.tasks.sources.{kind}")
     except ImportError as error:
-        raise BackendUnavailable(f"{error}; run `pip install 'fleet-coordinator[{kind}]'` on every worker") from None
+        raise BackendUnavailable(f"{error}; {install_advice(kind)} on every worker") from None
     broker: Broker = module.Client(source.url, source.queue or source.name)
     return broker

@@ -39,4 +39,4 @@ def test_a_missing_extra_is_one_line_at_start_up(installed: str, package: str, a
     done = run_with(installed, f"sys.argv[1:] = [{argument!r}]; from {package}.main import main; main()")
     [line] = done.stderr.splitlines()
     assert done.returncode == 1
-    assert line.endswith(f"run `pip install 'fleet-coordinator[{needed}]'`")
+    assert line.endswith(f"run `pip --python {sys.executable} install 'fleet-coordinator[{needed}]'`")

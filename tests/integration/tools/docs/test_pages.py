@@ -151,8 +151,22 @@ def test_the_examples_in_the_help_use_real_commands_and_options() -> None:
 
 def test_the_extras_that_the_pages_install_exist() -> None:
     text = "".join(page.read_text(encoding="utf-8") for page in PAGES)
-    named = ",".join(re.findall(r"(?:fleet-coordinator|['\"]\.)\[([a-z\d,-]+)\]", text)).split(",")
+    named = ",".join(re.findall(r"(?:/path/to/checkout|['\"]\.)\[([a-z\d,-]+)\]", text)).split(",")
     assert set(named) <= set(tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"])
+
+
+def test_nothing_fetches_the_package_from_an_index() -> None:
+    """The name is not ours there. Install from a path, or use `install_advice`, which names an installed copy."""
+    requirement = re.compile(
+        r"fleet[-_]coordinator(\[|[=<>~]=)"
+        r"|\b(install|upgrade|add|download|uvx|pipx run)( +-\S+)* +['\"`]?fleet[-_]coordinator",
+        re.IGNORECASE,
+    )
+    directories = [ROOT / name for name in DIRECTORIES if name != "tests"]
+    paths = [*ROOT.glob("*.md"), *(path for directory in directories for path in directory.rglob("*"))]
+    sources = [path for path in paths if path.is_file() and "__pycache__" not in path.parts]
+    found = [page_name(path) for path in sources if requirement.search(path.read_text("utf-8", errors="replace"))]
+    assert found == ["coordinator/common/model/extras.py"]
 
 
 @pytest.mark.parametrize("script", ["clusterctl task list", "X=$(clusterctl -o json tasks list --usr ann)"])

@@ -215,7 +215,7 @@ def test_a_missing_extra_is_one_line(
     monkeypatch.delitem(sys.modules, imported, raising=False)
     monkeypatch.setitem(sys.modules, missing, None)
     module.write_text(f"import {imported}\n")
-    with pytest.raises(ConfigError, match=rf"^.*my_agent.py:1: .*pip install 'fleet-coordinator\[{extra}\]'`$"):
+    with pytest.raises(ConfigError, match=rf"^.*my_agent.py:1: .*install 'fleet-coordinator\[{extra}\]'`$"):
         load_app("my_agent:app")
 
 

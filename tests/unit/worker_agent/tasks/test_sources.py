@@ -54,7 +54,7 @@ def test_missing_library_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> Non
     """The error has the command that installs it."""
     monkeypatch.setitem(sys.modules, "aio_pika", None)
     monkeypatch.delitem(sys.modules, "worker_agent.tasks.sources.rabbitmq", raising=False)
-    with pytest.raises(BackendUnavailable, match=r"pip install 'fleet-coordinator\[rabbitmq\]'"):
+    with pytest.raises(BackendUnavailable, match=r"install 'fleet-coordinator\[rabbitmq\]'"):
         _make_broker(SourceSettings("inbox", "amqp://host"))
 
 

@@ -43,7 +43,7 @@ def require_metered_clients() -> None:
     unmetered = sorted(unpatched.intersection(_PATCHES))
     if unmetered:
         problem = f"llm.refuse_unattributed is set, but this release of {unmetered[0]} cannot be metered"
-        raise ConfigError([f"{problem}; install an earlier one, or upgrade fleet-coordinator"])
+        raise ConfigError([f"{problem}; install an earlier one, or a newer checkout of Fleet Coordinator"])
 
 
 def _patch_httpx(library: Any) -> None:

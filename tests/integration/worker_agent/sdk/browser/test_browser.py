@@ -191,7 +191,7 @@ async def test_careless_callers_leak_nothing(settings: BrowserSettings) -> None:
 async def test_missing_browser_or_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     """An app that needs a browser fails at startup with advice."""
     config = ClusterConfig(browser=BrowserSettings(executable="/missing"))
-    for advice in ("playwright install chromium", r"pip install 'fleet-coordinator\[browser\]'"):
+    for advice in ("playwright install chromium", r"install 'fleet-coordinator\[browser\]'"):
         with pytest.raises(ConfigError, match=advice):
             await AppTester(App(browser=True), config).__aenter__()
         monkeypatch.setitem(sys.modules, "playwright.async_api", None)

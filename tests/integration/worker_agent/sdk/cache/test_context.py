@@ -93,7 +93,7 @@ async def test_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     """The error gives the install command."""
     monkeypatch.setitem(sys.modules, "psycopg", None)
     async with AppTester(app, ClusterConfig(cache=CacheSettings(postgres_url="postgresql://host"))) as tester:
-        with pytest.raises(ConfigError, match=r"pip install 'fleet-coordinator\[postgres\]'"):
+        with pytest.raises(ConfigError, match=r"install 'fleet-coordinator\[postgres\]'"):
             await tester.run(*call("get", "key"))
 
 
