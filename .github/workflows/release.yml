@@ -30,16 +30,13 @@ jobs:
   publish:
     needs: build
     runs-on: ubuntu-latest
-    environment: pypi
     permissions:
       contents: write
-      id-token: write
     steps:
       - uses: actions/download-artifact@v5
         with:
           name: dist
           path: dist/
-      - uses: pypa/gh-action-pypi-publish@release/v1
       - name: Create the GitHub release
         env:
           GH_TOKEN: ${{ github.token }}
