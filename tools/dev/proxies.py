@@ -27,8 +27,10 @@ NGINX_MAIN = """
 daemon off;
 pid pid;
 error_log stderr;
-events {}
-http {
+events {{
+    worker_connections {connections_max};
+}}
+http {{
     access_log off;
     client_body_temp_path temp;
     proxy_temp_path temp;
@@ -36,8 +38,13 @@ http {
     uwsgi_temp_path temp;
     scgi_temp_path temp;
     include agents.conf;
-}
+}}
 """
+
+
+def write_nginx_main(directory: Path, *, connections_max: int = 512) -> None:
+    """Write the nginx.conf that includes agents.conf. The default limit is nginx's own."""
+    (directory / "nginx.conf").write_text(NGINX_MAIN.format(connections_max=connections_max))
 
 
 class Proxy:
@@ -78,7 +85,7 @@ class Proxy:
 
     def _serving(self) -> AbstractContextManager[None]:
         if self.name == "nginx":
-            (self._directory / "nginx.conf").write_text(NGINX_MAIN)
+            write_nginx_main(self._directory)
         arguments = {
             "nginx": "-e stderr -p . -c nginx.conf",
             "haproxy": "-W -f agents.conf -p pid -n 500",

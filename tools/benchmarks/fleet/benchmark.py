@@ -30,10 +30,11 @@ import uvloop
 
 from coordinator.client.client import TIMEOUT_S
 from coordinator.common.runtime.open_files import raise_open_file_limit
-from tools.benchmarks.fleet.instances import STARTING_MAX, Instances, cpu_s
+from tools.benchmarks.fleet.instances import STARTING_MAX, Instances
 from tools.benchmarks.growth.quotas import CpuGroup, cpu_groups
 from tools.benchmarks.result import OURS, Emit
 from tools.benchmarks.scale.scenario import Scenario
+from tools.benchmarks.stream.systems import cpu_s
 
 OPTIONS = ("instances",)
 SERVERS_WEIGHT = 10

@@ -93,13 +93,3 @@ class Instances:
             found.append(process)
             waiting += children.get(process.pid, [])
         return found
-
-
-def cpu_s(processes: Iterable[psutil.Process]) -> float:
-    """Return the CPU time of these processes so far, with that of their children that have ended."""
-    total_s = 0.0
-    for process in processes:
-        with suppress(psutil.NoSuchProcess):
-            times = process.cpu_times()
-            total_s += times.user + times.system + times.children_user + times.children_system
-    return total_s

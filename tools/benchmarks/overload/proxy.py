@@ -16,27 +16,12 @@ from coordinator.local.daemons import program
 from tools.benchmarks.overload.servers import Server, wait_for_answers
 from tools.benchmarks.turn.benchmark import scratch
 from tools.dev.debian_package import HAPROXY, NGINX, install
+from tools.dev.proxies import write_nginx_main
 
 PORT = 7443
 PACKAGES = {"haproxy": HAPROXY, "nginx": NGINX}
 ARGUMENTS = {"haproxy": ["-db", "-f", "agents.conf"], "nginx": ["-e", "stderr", "-p", ".", "-c", "nginx.conf"]}
-NGINX_MAIN = """
-daemon off;
-pid pid;
-error_log stderr;
-events {
-    worker_connections 8192;
-}
-http {
-    access_log off;
-    client_body_temp_path temp;
-    proxy_temp_path temp;
-    fastcgi_temp_path temp;
-    uwsgi_temp_path temp;
-    scgi_temp_path temp;
-    include agents.conf;
-}
-"""
+NGINX_CONNECTIONS_MAX = 8_192
 
 
 @asynccontextmanager
@@ -73,4 +58,4 @@ def _configure(name: str, server: Server, directory: Path) -> None:
     command += ["--listen", f"{server.endpoint.host}:{PORT}", "--certificate", str(pem)]
     variables = {**os.environ, "PYTHONPATH": str(server.installation.source)}
     (directory / "agents.conf").write_bytes(subprocess.check_output(command, env=variables))
-    (directory / "nginx.conf").write_text(NGINX_MAIN)
+    write_nginx_main(directory, connections_max=NGINX_CONNECTIONS_MAX)
