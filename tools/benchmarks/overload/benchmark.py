@@ -3,8 +3,7 @@
 The clients and the model have another core. The turn is the README's, over HTTPS: 200 tokens at 50 a second, in a new
 thread of one of 1,500 users. Three P0 turns a second, of 5 tokens, run beside all but `burst` and `short`.
 
-- `capacity_per_s`, or C: the highest goodput of a series of rising rates. Long replies, and tasks with a deadline,
-  each have a C of their own.
+- `capacity_per_s`, or C: the highest goodput of a series of rising rates. Tasks with a deadline have their own C.
 - `goodput`: whole replies that began and ended within 2 s of the model's, per second, over our C.
 - `offered`, `accepted`, `refusals`: the ordinary users' turns, those that were not refused, and the refused requests.
 - `accepted_in_a_second`: the fewest and the most, which differ widely if turns are admitted in waves.
@@ -57,10 +56,13 @@ SYSTEMS = (OURS, PEER)
 OPTIONS = ("topology", "capacity", "seconds", "src")
 MULTIPLES = {"0.6": 0.6, "1": 1.0, "2": 2.0, "5": 5.0, "10": 10.0}
 """The scenarios on the curve, and their offered load over the capacity."""
-FIRST_RATE_PER_S = 10.0
-LONG_REPLY = Load(1, tokens=2_000)
-LONG_SEARCH_TRIAL_S = 60.0
-"""A long reply takes 40 s, so a shorter trial would never have all its streams open at once."""
+FIRST_RATE_PER_S = 20.0
+SCENARIO_S = 34.0
+"""That makes 102 P0 turns, which is just enough for a p99."""
+SUSTAINED_S = 100.0
+"""For a load whose harm builds up: retries, handshakes, and replies that take 40 s."""
+LONG_REPLIES = Load(1.5, tokens=2_000)
+"""One costs about 3.5 times as much as an ordinary reply, so this is about five times what can be served."""
 RETRIES = Load(5, retries_at_once=True)
 
 
@@ -68,7 +70,6 @@ class Work(StrEnum):
     """A kind of work that has a capacity of its own."""
 
     TURNS = "turns"
-    LONG_REPLIES = "long-replies"
     DEADLINES = "deadlines"
 
 
@@ -79,20 +80,21 @@ class Scenario:
     run: Callable[[Trial], Awaitable[Report]]
     work: Work = Work.TURNS
     proxy: str = ""
+    duration_s: float = SCENARIO_S
 
 
 SCENARIOS = {
     **{name: Scenario(partial(offer, Load(multiple))) for name, multiple in MULTIPLES.items()},
-    "retry": Scenario(partial(offer, RETRIES)),
-    "fresh": Scenario(partial(offer, Load(5, keeps_connections=False))),
+    "retry": Scenario(partial(offer, RETRIES), duration_s=SUSTAINED_S),
+    "fresh": Scenario(partial(offer, Load(5, keeps_connections=False)), duration_s=SUSTAINED_S),
     "flood": Scenario(partial(offer, Load(0.5, flood_multiple=4.5))),
     "think": Scenario(partial(offer, Load(5, think_s=5))),
-    "long": Scenario(partial(offer, replace(LONG_REPLY, multiple=5)), work=Work.LONG_REPLIES),
+    "long": Scenario(partial(offer, LONG_REPLIES), duration_s=SUSTAINED_S),
     "grpc": Scenario(partial(offer, Load(5, uses_grpc=True))),
     "haproxy-retry": Scenario(partial(offer, RETRIES), proxy="haproxy"),
     "haproxy-fresh": Scenario(partial(offer, Load(10, keeps_connections=False)), proxy="haproxy"),
     "haproxy-flood": Scenario(partial(offer, Load(0.5, flood_multiple=4.5)), proxy="haproxy"),
-    "nginx-retry": Scenario(partial(offer, RETRIES), proxy="nginx"),
+    "nginx-retry": Scenario(partial(offer, RETRIES), proxy="nginx", duration_s=SUSTAINED_S),
     "nginx-fresh": Scenario(partial(offer, Load(10, keeps_connections=False)), proxy="nginx"),
     "deadlines-1.5": Scenario(partial(deadlines.overload, 1.5), work=Work.DEADLINES),
     "deadlines-3": Scenario(partial(deadlines.overload, 3), work=Work.DEADLINES),
@@ -119,8 +121,8 @@ class Plan:
     topology: str = "one-worker"
     capacity: float = 0
     """C in turns a second; 0 to measure it."""
-    seconds: float = 100
-    """That makes 300 P0 turns."""
+    seconds: float | None = None
+    """The length of every scenario, instead of its own."""
     src: Path = ROOT
     search_trial_s: float = 16
     """In less time, a queue absorbs more of an excess, and C comes out higher."""
@@ -128,12 +130,12 @@ class Plan:
 
 
 def run(emit: Emit, **options: Any) -> None:
-    """Measure every scenario, in a little over an hour."""
+    """Measure every scenario, in about half an hour."""
     _run(emit, replace(Plan(tuple(SCENARIOS)), **options))
 
 
 def run_default(emit: Emit, **options: Any) -> None:
-    """Measure the curve, in about 25 minutes."""
+    """Measure the curve, in about 12 minutes."""
     _run(emit, replace(Plan(tuple(MULTIPLES)), **options))
 
 
@@ -165,7 +167,7 @@ def _check(plan: Plan) -> None:
         sys.exit(f"tools/bench: there is no topology {plan.topology!r}; there are: {', '.join(TOPOLOGIES)}")
     if not (plan.src / "worker_agent").is_dir():  # Python would silently import the installed code.
         sys.exit(f"tools/bench: --src {plan.src} has no worker_agent; name the root of a checkout")
-    if plan.seconds <= 0 or plan.capacity < 0:
+    if (plan.seconds is not None and plan.seconds <= 0) or plan.capacity < 0:
         sys.exit("tools/bench: --seconds and --capacity must be positive")
     if OURS not in plan.systems and not plan.capacity:
         sys.exit("tools/bench: the peer is offered multiples of our capacity; give --capacity, or measure ours too")
@@ -206,18 +208,15 @@ class _Run:
         await self._run_scenarios(PEER, idle_server, names)
 
     async def _measure_capacity(self, system: str, idle_server: IdleServer, work: Work) -> float:
-        async def goodput_at(load: Load, duration_s: float, rate_per_s: float) -> float:
+        async def goodput_at(rate_per_s: float) -> float:
             async with idle_server() as server:
-                report = await offer(load, Trial(server, capacity_per_s=rate_per_s, duration_s=duration_s))
+                trial = Trial(server, capacity_per_s=rate_per_s, duration_s=self._plan.search_trial_s)
+                report = await offer(Load(1), trial)
             print(f"{system} search at {rate_per_s:.1f}/s: {report.describe()}", file=sys.stderr)
             return report.goodput_per_s
 
         if work is Work.TURNS:
-            trial = partial(goodput_at, Load(1), self._plan.search_trial_s)
-            capacity_per_s = await find_capacity(trial, first_rate_per_s=FIRST_RATE_PER_S)
-        elif work is Work.LONG_REPLIES:
-            trial = partial(goodput_at, LONG_REPLY, LONG_SEARCH_TRIAL_S)
-            capacity_per_s = await find_capacity(trial, first_rate_per_s=self._capacities_per_s[Work.TURNS] / 4)
+            capacity_per_s = await find_capacity(goodput_at, first_rate_per_s=FIRST_RATE_PER_S)
         else:
             async with idle_server() as server:
                 capacity_per_s = await deadlines.measure_capacity(server)
@@ -238,6 +237,7 @@ class _Run:
                 if scenario.proxy:
                     server = await stack.enter_async_context(behind_proxy(scenario.proxy, server))
                 capacity_per_s = self._capacities_per_s[scenario.work]
-                report = await scenario.run(Trial(server, capacity_per_s=capacity_per_s, duration_s=self._plan.seconds))
+                duration_s = self._plan.seconds or scenario.duration_s
+                report = await scenario.run(Trial(server, capacity_per_s=capacity_per_s, duration_s=duration_s))
             print(f"{system} {name}: {report.describe()}", file=sys.stderr)
             report.emit(self._emit, system, {"topology": self._plan.topology, "scenario": name})
