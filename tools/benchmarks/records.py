@@ -17,6 +17,7 @@ from tools.benchmarks.result import Result
 BENCHMARKS = Path("tools/benchmarks")
 RECORDED = BENCHMARKS / "recorded"
 PAGE = BENCHMARKS / "README.md"
+FRONT_PAGE = Path("README.md")
 SCALING_CHART = BENCHMARKS / "scaling.svg"
 RATIOS_CHART = BENCHMARKS / "ratios.svg"
 
@@ -56,7 +57,7 @@ class Record:
 
 def find_origin(root: Path) -> Origin:
     """Describe a checkout and this machine. Raises RecordError if the code differs from its commit."""
-    outputs = [f":(exclude){each.as_posix()}" for each in (RECORDED, PAGE, SCALING_CHART, RATIOS_CHART)]
+    outputs = [f":(exclude){each.as_posix()}" for each in (RECORDED, PAGE, FRONT_PAGE, SCALING_CHART, RATIOS_CHART)]
     changes = _git(root, "status", "--porcelain", "--", ".", *outputs)
     if changes:
         raise RecordError(f"a record names its commit, so commit or remove these changes first:\n{changes}")

@@ -1,4 +1,4 @@
-"""Time from a revocation request until the holder's open streams have ended on every daemon. The target is 5 s."""
+"""Time from a revocation request until the holder's open streams have ended on every daemon."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Generate the API code and the client's records from proto/, the option reference, and the page of benchmarks."""
+"""Generate the API code and the client's records from proto/, the option reference, and the benchmarks' results."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tools.benchmarks.page.render import render_benchmarks
-from tools.benchmarks.records import RecordError, load
+from tools.benchmarks.page.render import render_benchmarks, render_front_page
+from tools.benchmarks.records import FRONT_PAGE, RecordError, load
 from tools.dev.environment import ROOT
 from tools.dev.option_reference import OPTION_REFERENCE, render_reference
 from tools.dev.records import RECORDS, render_records
@@ -66,7 +66,9 @@ def main(arguments: list[str]) -> int:
     options = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory(prefix="coordinator-generate-") as scratch:
         try:
-            pages = render_benchmarks(load(ROOT))
+            recorded = load(ROOT)
+            pages = render_benchmarks(recorded)
+            pages[FRONT_PAGE] = render_front_page(recorded, (ROOT / FRONT_PAGE).read_text(encoding="utf-8"))
             generate(ROOT, Path(scratch))
         except (subprocess.CalledProcessError, FileNotFoundError, RecordError) as error:
             print(f"tools/generate: {error}", file=sys.stderr)

@@ -29,8 +29,8 @@ def test_a_failed_run_is_recorded_and_changed_code_is_not(tmp_path: Path, monkey
     page = render_benchmarks(records.load(tmp_path))[PAGE]
     assert "`tools/bench revocation --quick`" in page
     assert "**Ended early**" in page
-    assert "| **6** | ≤ 5 |" in page
-    assert "| `tools/bench raft` |  | **Not run** |" in page
+    assert "`tools/bench raft`: **Not run**" in page
+    assert [each.value for record in records.load(tmp_path) for each in record.results] == [6]
 
     (tmp_path / "new.py").touch()
     assert main.main(["revocation", "--record"]) == 2

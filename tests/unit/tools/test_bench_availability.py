@@ -12,7 +12,7 @@ from tools.benchmarks.availability.faults import FAULTS
 from tools.benchmarks.availability.load import CALLERS, RECOMMENDED, Caller, Request, schedule
 from tools.benchmarks.availability.reply import BadAnswer, Reply
 from tools.benchmarks.availability.report import Outcome
-from tools.benchmarks.page.availability import REQUESTS_MIN
+from tools.benchmarks.page.objectives import REQUESTS_MIN
 from worker_agent.tasks.gateway.responses import encode_event
 
 STREAM = next(each for each in CALLERS if each.name == "nginx-stream")

@@ -3,10 +3,10 @@
 Three masters and three workers with three copies (site.py) serve all kinds of caller at once (load.py), through each
 fault in turn (faults.py). A request is bad if its whole answer does not arrive within 10 s. For each fault and caller:
 
-- `requests` and `bad_requests`. Of 30,000 from our client and through HAProxy, the target is at most 3 bad ones, and
-  none of the client's. A planned change must cost no caller any.
-- `lost_s`: the bad requests over the caller's rate. The target for nginx is 1 s.
-- `delay_s_max`: the longest wait, less the handler's own time. The target for a planned change is 2 s.
+- `requests` and `bad_requests`. The objective of 99.99 % allows 3 bad ones of 30,000 from our client and through
+  HAProxy. It also counts as missed if the client has any.
+- `lost_s`: the bad requests over the caller's rate.
+- `delay_s_max`: the longest wait, less the handler's own time.
 
 `ran_twice` and `answered_but_not_stored` come from the users' counters at the end, and must be 0.
 """

@@ -4,9 +4,9 @@ Users stream turns of `ctx.llm.chat` through all gateways meanwhile, first on an
 tasks. The stand-in model repeats the prompt.
 
 - `serving_s`: from the command's start until it has seen all three workers serve the release, and a user has had a
-  whole reply to its prompt. The target is 15 s, and 30 s with 10,000 waiting tasks.
+  whole reply to its prompt.
 - `failed_requests`: turns with an error or a wrong count, or that began after the command and had the old prompt.
-- `broken_streams`: turns whose stream was cut, retracted, or not the reply. The target for both is none.
+- `broken_streams`: turns whose stream was cut, retracted, or not the reply.
 - `request_s_max`: the slowest turn. One takes a second.
 - `lost`: sampled waiting tasks that do not continue on the last version.
 """

@@ -1,7 +1,6 @@
 """What a dispatcher costs with 100 and 1,000 simulated instances (simulation.py). There is no peer.
 
-The target is under 10 % of a core for each dispatcher, with 100 full instances. The time leaves out the sockets and the
-owners' storage, so the frames are reported too.
+The time leaves out the sockets and the owners' storage, so the frames are reported too.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ It needs root, for cgroups, and about 150 MiB for each instance. `--instances` s
 - `idle`: the CPU use of an instance, and what each adds to the leader's and a shard worker's. The size at which
   those would use half a core extends the straight line through their use with no instances and with all.
 - `steady`, `kills`, `restart`: requests arrive while nothing happens; while a shard worker, a working instance and
-  the leader are killed in turn; and while ten instances restart at once. The target is that none fails.
+  the leader are killed in turn; and while ten instances restart at once. None may fail.
 - `spread`: how many instances take a task when there are enough for all.
 - `starved instances`, `starved machine`: those processes get almost no CPU time for a while, and requests fail.
   `recovery_s` is the time from its return until the sending of the last request that failed or exceeded `PROMPT_S`.

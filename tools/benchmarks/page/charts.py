@@ -7,10 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
 
-from tools.benchmarks.page.peers import Comparison
-from tools.benchmarks.page.scaling import LOAD_MULTIPLES
+from tools.benchmarks.page.peers import LOAD_MULTIPLES, Comparison
 from tools.benchmarks.page.selection import Selection
-from tools.benchmarks.page.tables import NOT_RUN
 from tools.benchmarks.result import OURS
 
 BLUE = "#0072b2"
@@ -24,10 +22,11 @@ PLOT_WIDTH = 360
 PLOT_TOP = 76
 PLOT_BOTTOM = 280
 
+BARS_WIDTH = 1_000
 BARS_TOP = 56
 ROW_HEIGHT = 20
-LABEL_X = 440
-EVEN_X = 690
+LABEL_X = 540
+EVEN_X = 790
 DECADE_WIDTH = 100
 
 
@@ -77,7 +76,7 @@ def draw_scaling(run: Selection) -> str:
         ],
     )
     elements = _draw_plot(overload, left=66) + _draw_plot(growth, left=66 + WIDTH // 2)
-    return _document("Overload and growth", elements, height=PLOT_BOTTOM + 56, font_size=14)
+    return _document("Overload and growth", elements, width=WIDTH, height=PLOT_BOTTOM + 56, font_size=14)
 
 
 def _draw_plot(plot: Plot, *, left: int) -> list[str]:
@@ -86,7 +85,7 @@ def _draw_plot(plot: Plot, *, left: int) -> list[str]:
     elements = [f'<g font-weight="bold">{_text(plot.title, middle_x, 28)}</g>']
     values = [value for line in plot.lines for value in line.points.values() if value is not None]
     if not values:
-        return [*elements, _text(NOT_RUN, middle_x, middle_y)]
+        return [*elements, _text("No result", middle_x, middle_y)]
     x_ticks = _ticks(max(at for line in plot.lines for at in line.points))
     y_ticks = _ticks(max(values))
 
@@ -140,23 +139,24 @@ def draw_ratios(comparisons: Sequence[Comparison]) -> str:
         x = position(advantage)
         y = BARS_TOP + ROW_HEIGHT * number
         color = ORANGE if comparison.is_loss else BLUE
-        elements.append(_text(f"{comparison.label} ({comparison.peer})", LABEL_X, y + 11, anchor="end"))
+        elements.append(_text(f"{comparison.label}: {comparison.peer}", LABEL_X, y + 11, anchor="end"))
         elements.append(f'<path d="M{EVEN_X} {y + 7}H{x:.1f}" stroke="{color}" stroke-width="14"/>')
         if comparison.is_loss:
             elements.append(_text(f"{1 / advantage:.1f}x", x - 4, y + 11, anchor="end"))
         else:
             elements.append(_text(f"{advantage:.1f}x", x + 4, y + 11, anchor="start"))
-    return _document("Our results against the best peer's", elements, height=bottom + 12, font_size=11)
+    title = "Our results against the best peer's"
+    return _document(title, elements, width=BARS_WIDTH, height=bottom + 12, font_size=11)
 
 
 def _text(content: str, x: float, y: float, *, anchor: str = "middle", color: str = INK) -> str:
     return f'<text x="{x:.0f}" y="{y:.0f}" text-anchor="{anchor}" fill="{color}">{escape(content)}</text>'
 
 
-def _document(title: str, elements: Sequence[str], *, height: int, font_size: int) -> str:
+def _document(title: str, elements: Sequence[str], *, width: int, height: int, font_size: int) -> str:
     font = f'font-family="sans-serif" font-size="{font_size}"'
     lines = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" {font}>',
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" {font}>',
         f"<title>{title}</title>",
         '<rect width="100%" height="100%" rx="8" fill="#fff"/>',
         *elements,

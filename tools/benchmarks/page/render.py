@@ -7,49 +7,41 @@ from pathlib import Path
 from string import Template
 
 from tools.benchmarks.main import benchmarks
-from tools.benchmarks.page import availability, charts, fleet, peers, scaling, targets
+from tools.benchmarks.page import availability, charts, figures, overload, peers, scaling
+from tools.benchmarks.page.failures import failures
+from tools.benchmarks.page.objectives import objectives
 from tools.benchmarks.page.selection import Selection
-from tools.benchmarks.page.tables import cell, figure_table, table
-from tools.benchmarks.records import PAGE, RATIOS_CHART, SCALING_CHART, Record
+from tools.benchmarks.records import FRONT_PAGE, PAGE, RATIOS_CHART, SCALING_CHART, Record, RecordError
 
 TEMPLATE = Path(__file__).with_name("README.md.template")
+OBJECTIVES_START = "<!-- tools/generate writes the objectives from tools/benchmarks/recorded/. -->\n"
+OBJECTIVES_END = "<!-- End of the objectives. -->\n"
 FAILURE_METRICS = ("failed", "incomplete", "not_completed")
 
 
 def render_benchmarks(records: Sequence[Record]) -> dict[Path, str]:
     """Return the page and the charts, by their paths in the checkout. Raises RecordError."""
-    run = Selection([result for record in records for result in record.results])
+    run = _select_all(records)
     page = Template(TEMPLATE.read_text(encoding="utf-8")).substitute(
         origin=_describe_origin(records),
-        objectives=scaling.objectives(run),
-        overload_peer=peers.side_by_side(peers.overload(run)),
-        overload=scaling.overload(run),
+        objectives=objectives(run),
+        fleets=scaling.fleets(run),
         growth=scaling.growth(run),
-        turn_cost=scaling.turn_cost(run),
-        coordination=peers.one_by_one([*peers.coordination(run), *peers.storage(run)]),
+        overload=overload.scenarios(run),
+        overload_peer=peers.side_by_side(peers.overload(run)),
+        availability=availability.callers(run),
+        rises=scaling.rises(run),
+        traces=scaling.traces(run),
+        failures=failures(run),
         turns=peers.side_by_side(peers.turns(run)),
         tasks=peers.side_by_side(peers.tasks(run)),
+        cron=peers.side_by_side(peers.cron(run)),
+        coordination=peers.one_by_one([*peers.coordination(run), *peers.storage(run)]),
         model_calls=peers.one_by_one(peers.model_calls(run)),
         residents=peers.side_by_side(peers.residents(run)),
-        availability=availability.callers(run),
-        lost_traffic=availability.lost_traffic(run),
-        delays=availability.delays(run),
-        counters=availability.counters(run),
-        fleet=fleet.figures(run),
-        large_fleets=scaling.large_fleets(run),
-        rises=scaling.rises(run),
-        autoscaling=scaling.autoscaling(run),
-        elastic_traces=scaling.traces(run, pool="elastic"),
-        traces=scaling.traces(run, pool=None),
-        faults=figure_table(targets.faults(run)),
-        contention=figure_table(targets.contention(run)),
-        users=figure_table(targets.users(run)),
-        calls=targets.calls(run),
-        attacks=targets.attacks(run),
-        ledger=figure_table(targets.ledger(run)),
-        pools=targets.pools(run),
-        optimizations=figure_table(targets.optimizations(run)),
-        costs=figure_table([*targets.costs(run), *targets.residents(run)]),
+        voice=figures.figure_table(figures.voice(run)),
+        optimizations=figures.figure_table(figures.optimizations(run)),
+        operations=figures.figure_table(figures.operations(run)),
         commands=_list_commands(records),
     )
     return {
@@ -59,27 +51,45 @@ def render_benchmarks(records: Sequence[Record]) -> dict[Path, str]:
     }
 
 
+def render_front_page(records: Sequence[Record], text: str) -> str:
+    """Return the project's README, given its present text, with the objectives replaced. Raises RecordError."""
+    before, _, rest = text.partition(OBJECTIVES_START)
+    _, end, after = rest.partition(OBJECTIVES_END)
+    if not end:
+        raise RecordError(f"{FRONT_PAGE} has no place for the objectives; add:\n{OBJECTIVES_START}{OBJECTIVES_END}")
+    table = objectives(_select_all(records), page=PAGE.as_posix())
+    # Without the empty lines, some renderers would join the table and the comments.
+    return f"{before}{OBJECTIVES_START}{_describe_origin(records)}\n\n{table}\n\n{OBJECTIVES_END}{after}"
+
+
+def _select_all(records: Sequence[Record]) -> Selection:
+    return Selection([result for record in records for result in record.results])
+
+
 def _describe_origin(records: Sequence[Record]) -> str:
     if not records:
         return "No run has been recorded."
     origins = [each.origin for each in records]
     dates = " and ".join(sorted({each.date for each in origins}))
-    machines = " and ".join(sorted({f"{each.cores} cores ({each.cpu}) with Python {each.python}" for each in origins}))
-    return f"Every figure is from [one run](#the-run) of commit {origins[0].commit:.8} on {dates}, on {machines}."
+    machines = " and ".join(sorted({f"{each.cores} cores ({each.cpu}) and Python {each.python}" for each in origins}))
+    return f"The results are from one run of commit {origins[0].commit:.8} on {dates}, on one machine with {machines}."
 
 
 def _list_commands(records: Sequence[Record]) -> str:
-    rows = [[f"`{each.command}`", cell(each.duration_s), _describe_problems(each)] for each in records]
+    """Name the commands, and then what went wrong in any of them."""
+    commands = ", ".join(f"`{each.command}`" for each in records)
+    problems = [f"- `{each.command}`: {problem}" for each in records for problem in _find_problems(each)]
     missing = benchmarks().keys() - {each.name for each in records}
-    rows += [[f"`tools/bench {name}`", "", "**Not run**"] for name in sorted(missing)]
-    return table(["Command", "Duration, s", "Problems"], rows)
+    problems += [f"- `tools/bench {name}`: **Not run**" for name in sorted(missing)]
+    summary = "\n".join(problems) or "Each of them ran to its end."
+    return f"The commands were {commands}.\n\n{summary}"
 
 
-def _describe_problems(record: Record) -> str:
-    """Name the cases that failed, which would otherwise only be absent from the tables."""
+def _find_problems(record: Record) -> list[str]:
+    """Name the cases that failed, which the tables may not show."""
     problems = [] if record.is_complete else ["**Ended early**"]
     for result in record.results:
         if (result.metric in FAILURE_METRICS and result.value) or result.params.get("outcome") == "FAILED":
             case = ", ".join(f"{name}: {value}" for name, value in result.params.items())
             problems.append(f"**`{result.metric}`** for {result.system} ({case})")
-    return ". ".join(problems)
+    return problems

@@ -27,10 +27,10 @@ class Selection:
 
         return Selection([each for each in self.results if matches(each)])
 
-    def by(self, param: str) -> dict[str, Selection]:
-        """Group by a parameter's value as text, in the order of measurement."""
+    def by(self, param: str) -> dict[object, Selection]:
+        """Group by a parameter's value, in the order of measurement."""
         values = dict.fromkeys(each.params[param] for each in self.results if param in each.params)
-        return {value if isinstance(value, str) else f"{value:,}": self.where(**{param: value}) for value in values}
+        return {value: self.where(**{param: value}) for value in values}
 
     def values(self, metric: str, system: str = OURS, /, **params: object) -> list[float]:
         """Return all matching values."""
@@ -57,6 +57,17 @@ class Selection:
 def ratio(value: float | None, base: float | None) -> float | None:
     """Divide, if both were measured and the base is not zero."""
     return value / base if value is not None and base else None
+
+
+def product(value: float | None, factor: float | None) -> float | None:
+    """Multiply, if both were measured."""
+    return None if value is None or factor is None else value * factor
+
+
+def add(*values: float | None) -> float | None:
+    """Add, if all were measured."""
+    measured = [value for value in values if value is not None]
+    return sum(measured) if len(measured) == len(values) else None
 
 
 def difference(value: float | None, base: float | None) -> float | None:

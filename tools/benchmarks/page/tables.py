@@ -1,14 +1,13 @@
-"""Markdown tables with one value in each cell. A value that misses its target is bold."""
+"""Markdown tables. A value that misses its target is bold, and so is the place of one that the run lacks."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
-from tools.benchmarks.page.selection import Selection
-
-NOT_RUN = "Not run."
+NO_RESULT = "**No result**"
+"""record-all fails if the page has this text."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +25,7 @@ class Target:
         if self.high is None:
             return "" if self.low is None else f"≥ {cell(self.low)}"
         if self.low is None:
-            return f"≤ {cell(self.high)}" if self.high else "0"
+            return f"≤ {cell(self.high)}"
         return f"{cell(self.low)} to {cell(self.high)}"
 
 
@@ -34,57 +33,40 @@ ANY = Target()
 ZERO = Target(high=0)
 
 
-@dataclass(frozen=True, slots=True)
-class Figure:
-    """A row with one value."""
-
-    label: str
-    value: float | None
-    target: Target = ANY
-
-
-@dataclass(frozen=True, slots=True)
-class Column:
-    """One of our metrics, for each of several cases."""
-
-    label: str
-    metric: str
-    target: Target = ANY
-    params: Mapping[str, object] = field(default_factory=dict)
-
-
 def cell(value: float | None, target: Target = ANY) -> str:
     """Format a value with at least three significant digits."""
     if value is None:
-        return ""
+        return NO_RESULT
     if math.isinf(value):
         text = "∞"
     elif abs(value) >= 100:
         text = f"{value:,.0f}"
     else:
         text = f"{value:.3g}"
-    return f"**{text}**" if target.is_missed_by(value) else text
+    return bold_if(target.is_missed_by(value), text)
+
+
+def cells(values: Iterable[float | None], target: Target = ANY) -> str:
+    """Format the values of a row's cases in one cell."""
+    return join_cases(cell(value, target) for value in values)
+
+
+def bold_if(is_bad: bool, text: str) -> str:
+    """Emphasize a bad result."""
+    return f"**{text}**" if is_bad else text
+
+
+def join_cases(texts: Iterable[str]) -> str:
+    """Join the names or the values of a row's cases."""
+    return " / ".join(texts)
+
+
+def with_cases(label: str, names: Iterable[str]) -> str:
+    """Add the names of a row's cases to its label. A single case needs no name."""
+    joined = join_cases(names)
+    return f"{label} ({joined})" if joined else label
 
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Format the rows that have more than a label."""
-    filled = [row for row in rows if any(row[1:])]
-    if not filled:
-        return NOT_RUN
-    return "\n".join(f"| {' | '.join(row)} |" for row in [headings, ["---"] * len(headings), *filled])
-
-
-def figure_table(figures: Iterable[Figure]) -> str:
-    """Format the figures that were measured."""
-    rows = [[each.label, cell(each.value, each.target), str(each.target)] for each in figures if each.value is not None]
-    return table(["Measure", "Result", "Target"], rows)
-
-
-def case_table(heading: str, cases: Mapping[str, Selection], columns: Sequence[Column]) -> str:
-    """Format a row for each case."""
-    headings = [each.label if each.target == ANY else f"{each.label} (target {each.target})" for each in columns]
-    rows = []
-    for label, case in cases.items():
-        cells = [cell(case.value(each.metric, **each.params), each.target) for each in columns]
-        rows.append([label, *cells])
-    return table([heading, *headings], rows)
+    """Format a table."""
+    return "\n".join(f"| {' | '.join(row)} |" for row in [headings, ["---"] * len(headings), *rows])

@@ -1,8 +1,8 @@
 """What users notice when a worker dies, freezes or restarts. Five workers with default settings; there is no peer.
 
-- `resume_s`: from the signal until a client has the result of every affected task. The target for a kill is 3 s. A
-  frozen holder is only silent, so it keeps its lease.
-- `failed_requests`, `request_s_max`: turns during a graceful restart. The target is no failure.
+- `resume_s`: from the signal until a client has the result of every affected task. A frozen holder is only silent,
+  so it keeps its lease.
+- `failed_requests`, `request_s_max`: turns during a graceful restart.
 """
 
 from __future__ import annotations

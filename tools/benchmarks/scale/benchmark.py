@@ -1,8 +1,8 @@
 """Failed requests and the masters' load with many shard workers. There is no peer.
 
 Up to 1,000 workers that speak the session protocol but store nothing hold 16,384 shards (protocol.py). With three real
-masters, they go through start-up, a rolling restart and kills. The targets are no failed request and no unplanned
-election. Results also go to standard error as they are measured. `fleet` measures real instances.
+masters, they go through start-up, a rolling restart and kills. Results also go to standard error as they are
+measured. `fleet` measures real instances.
 
 To bound the run time, the rolling restart covers all masters but only as many workers as fit in its time.
 """
