@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.options import DAY_S
 from coordinator.features.scaling.autoscaling.simulation.trace import read_trace
 from tools.benchmarks.result import OURS, Emit
 from tools.benchmarks.scaling import forecast, limited_pool, policies, reaction, rise, summary
@@ -14,6 +16,8 @@ from tools.benchmarks.scaling.leader_cost import measure_leader_cost
 from tools.benchmarks.scaling.loads import LOADS
 
 SCENARIOS = ("step", *LOADS)
+TRACE_DAYS_MAX = 15
+"""Each simulated day takes about eight seconds, and one of the public traces has 215."""
 
 
 def run(emit: Emit, scenarios: Sequence[str] = SCENARIOS) -> None:
@@ -51,6 +55,10 @@ def run_trace(emit: Emit, path: Path) -> None:
         trace = read_trace(path)
     except InvalidRequest as error:
         sys.exit(f"tools/bench: {error}")
+    steps_max = int(TRACE_DAYS_MAX * DAY_S / trace.step_s)
+    if len(trace.values) > steps_max:
+        print(f"tools/bench: using the first {TRACE_DAYS_MAX} days of {path.name}", file=sys.stderr)
+        trace = replace(trace, values=trace.values[:steps_max])
     policies.compare(emit, trace, path.stem)
     for result in forecast.measure(trace.values, trace.step_s, path.stem):
         emit(result.system, result.metric, result.value, result.unit, result.params)

@@ -1,11 +1,12 @@
 """Forecast error 15 minutes ahead on the second half of a trace, beside the naive forecasts and statsforecast.
 
 Every system forecasts from the same origins and sees only earlier samples. statsforecast refits at each origin, which
-limits how many origins are affordable.
+limits how many origins are affordable. That takes minutes and does not depend on our code, so its forecasts are cached.
 """
 
 from __future__ import annotations
 
+import hashlib
 import math
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -16,7 +17,7 @@ import numpy as np
 from coordinator.features.scaling.autoscaling.forecast.forecaster import NAIVE, Forecaster, relative_error
 from coordinator.features.scaling.autoscaling.forecast.series import Floats, Series, fill_gaps
 from tools.benchmarks.result import OURS, Result
-from tools.dev.environment import InstallError
+from tools.dev.environment import InstallError, cache_directory
 from tools.dev.models import add_packages
 
 STATSFORECAST = "statsforecast==2.1.1"
@@ -60,4 +61,15 @@ def _statsforecast(series: Series) -> dict[str, Callable[[Floats], float]]:
     model = import_module("statsforecast.models").MSTL(
         series.day_steps, stl_kwargs={"trend_jump": jump, "low_pass_jump": jump}
     )
-    return {"statsforecast": lambda history: float(model.forecast(history, series.horizon_steps)["mean"][-1])}
+    cache = cache_directory() / "forecasts"
+    cache.mkdir(exist_ok=True)
+    setup = repr((STATSFORECAST, "MSTL", series.day_steps, jump, series.horizon_steps))
+
+    def predict(history: Floats) -> float:
+        path = cache / hashlib.sha256(setup.encode() + history.tobytes()).hexdigest()
+        if not path.exists():
+            forecast = float(model.forecast(history, series.horizon_steps)["mean"][-1])
+            path.write_text(repr(forecast))
+        return float(path.read_text())
+
+    return {"statsforecast": predict}
