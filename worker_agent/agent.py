@@ -29,8 +29,6 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import psutil
-
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.config.machine_share import MachineShare
 from coordinator.common.config.settings import ClusterConfig
@@ -42,7 +40,6 @@ from coordinator.common.model.clock import CLOCK_OFFSET_WARN_S, LEASE_MARGIN
 from coordinator.common.rpc.workers import InProcessWorker
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.build import build_version
-from coordinator.common.runtime.cgroups import usable_cores
 from coordinator.common.runtime.endpoints import local_address
 from coordinator.common.runtime.http.server import HttpServer
 from coordinator.common.runtime.threads import in_thread
@@ -84,9 +81,7 @@ from worker_agent.cluster.telemetry.probes import WORKER_PATH, HealthProbes
 from worker_agent.cluster.telemetry.recorded import RecordedMetrics
 from worker_agent.cluster.telemetry.reporter import MetricsReporter
 from worker_agent.cluster.telemetry.speed import SpeedProbes
-from worker_agent.cluster.telemetry.system import compute_metrics, read_counters
 from worker_agent.cluster.telemetry.unserved import Unserved
-from worker_agent.common.process.cgroup_limits import read_limits
 from worker_agent.common.process.confinement.plan import app_directory
 from worker_agent.common.process.heap import import_in_thread
 from worker_agent.common.process.stop_barrier import StopBarrier
@@ -94,7 +89,7 @@ from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.foundation import Foundation
 from worker_agent.readiness import Readiness
 from worker_agent.server import WorkerServer
-from worker_agent.tasks.load.meter import UtilizationMeter
+from worker_agent.tasks.load.sampler import LoadSampler
 from worker_agent.tasks.load.shard_rates import ShardRates
 from worker_agent.tasks.load.utilization import AppLoad
 from worker_agent.tasks.owner.host import Owners
@@ -119,8 +114,6 @@ STORES_DIRECTORY = "shards"
 HANDOFF_TIMEOUT_S = 1.0
 """How long shutdown waits for primaries to finish their in-flight writes."""
 SHUTDOWN_REASON = "the worker agent is shutting down"
-SAMPLE_INTERVAL_S = 2.0
-"""About as often as an instance reports its load to the dispatchers."""
 STATS_INTERVAL_S = 2.0
 """Interval between shard statistics reports to the leader. An idle worker takes both samples less often."""
 REGISTRATION_INTERVAL_S = 5.0
@@ -224,8 +217,6 @@ class WorkerAgent:
         if self._executor is not None:
             self._probes = HealthProbes(self._config.health, self._executor, lambda: self._status().verdict)
         node = self._build_components(discovery, self._foundation.stored, credentials)
-        self._foundation.was_connected_at = self._driver.was_connected_at
-        self._foundation.used_bytes = lambda: self._reporter.resources.get("memory_bytes", 0)
         stack.push_async_callback(self._guard.stop)
         await self._guard.start()
         stack.push_async_callback(self._tokens.close)
@@ -275,7 +266,11 @@ class WorkerAgent:
         stack.push_async_callback(discovery.stop)
         await discovery.register(self._registration())
         stack.push_async_callback(
-            _start_tasks(self._sample_metrics(), self._refresh_registration(discovery), self._report_shard_stats())
+            _start_tasks(
+                self._sampler.run(self._activity, self._heartbeat_s),
+                self._refresh_registration(discovery),
+                self._report_shard_stats(),
+            )
         )
         sampling = self._reporter.run(
             self._directory,
@@ -297,7 +292,12 @@ class WorkerAgent:
             probing = self._probes.run(local_address(grpc_bound), local_address(http_bound), self._heartbeat_s)
             stack.push_async_callback(_start_tasks(probing))
         if self._executor is not None:
-            self._executor.start(node.incarnation, self.grpc_address, gateway_address, self._settings.gateway_tls)
+            self._executor.start(
+                self._sampler,
+                incarnation=node.incarnation,
+                grpc_address=self.grpc_address,
+                gateway_address=gateway_address,
+            )
 
     async def _start_gateway(self, credentials: Credentials | None) -> str:
         """Start the HTTP gateway and return its address, or "" if this worker has none."""
@@ -451,6 +451,7 @@ class WorkerAgent:
             lambda: self._upkeep.users_near_limit,
             self._histograms,
         )
+        self._sampler = LoadSampler(self._reporter, self._executor.app_load if self._executor else AppLoad)
         self._driver = SessionDriver(
             session=self._session,
             assignments=self._assignments,
@@ -463,7 +464,7 @@ class WorkerAgent:
             reporter=self._reporter,
             masters=masters,
             credentials=credentials,
-            suspect_s=self._config.session.for_worker(self._settings.stateless).suspect_s,
+            contact=self._foundation.contact,
         )
         return node
 
@@ -520,23 +521,6 @@ class WorkerAgent:
 
     # Background tasks
 
-    async def _sample_metrics(self) -> None:
-        """Sample system metrics for routing. The first sample is early, so that a new worker shows its load."""
-        process = psutil.Process()
-        before = read_counters(process)
-        limits = read_limits()
-        meter = UtilizationMeter(cores=usable_cores(limits), memory_bytes=limits.memory_bytes)
-        await next_tick(self._heartbeat_s)
-        while True:
-            after = read_counters(process)
-            resources = self._reporter.resources
-            metrics = compute_metrics(before, after, resources)
-            before = after
-            app = self._executor.app_load() if self._executor else AppLoad()
-            metrics.utilization.CopyFrom(meter.measure(app, used_bytes=resources.get("memory_bytes", 0)))
-            self._foundation.metrics = metrics
-            await self._activity.next_tick(max(self._heartbeat_s, SAMPLE_INTERVAL_S))
-
     async def _refresh_registration(self, discovery: Discovery) -> None:
         """Keep the shard and job counts in Consul up to date."""
         registered = self._registration()
@@ -579,7 +563,7 @@ class WorkerAgent:
 
     def _node_metrics(self) -> session_pb2.NodeMetrics:
         metrics = session_pb2.NodeMetrics()
-        metrics.CopyFrom(self._foundation.metrics)
+        metrics.CopyFrom(self._sampler.latest)
         metrics.open_streams = self._server.open_calls
         metrics.write_ms = self._state.core.write_times.mean_ms(asyncio.get_running_loop().time())
         metrics.rejected_per_s = self._state.core.admission.rejected.per_s(asyncio.get_running_loop().time())

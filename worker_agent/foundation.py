@@ -13,7 +13,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from coordinator.api.v1 import session_pb2
 from coordinator.apps.deployments.storage import ArchiveStorage
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.env_file import EnvironmentFile
@@ -28,6 +27,7 @@ from coordinator.common.tls import certificates
 from coordinator.common.tls.credentials import daemon_credentials
 from worker_agent.cluster.session.assignments import Stored, decode
 from worker_agent.cluster.session.cluster_clock import ClusterClock
+from worker_agent.cluster.session.contact import LeaderContact
 from worker_agent.common.link.client import Links
 from worker_agent.common.link.relay import Relays
 from worker_agent.common.process.confinement.plan import app_directory, plan_confinement, releases_directory
@@ -64,6 +64,7 @@ class Foundation:
         self.settings = settings
         self.clock = SystemClock()
         self.cluster_clock = ClusterClock(self.clock)
+        self.contact = LeaderContact(self.cluster_clock, config.session.for_worker(settings.stateless).suspect_s)
         self.directory = Path(config.data_directory) / settings.id
         self.assignment_path = self.directory / ASSIGNMENT_FILE
         self.heartbeat_s = config.session.for_worker(settings.stateless).heartbeat_s
@@ -73,11 +74,6 @@ class Foundation:
         self._env_file = env_file
         self._load_config = load_config
         self._loading: asyncio.Task[None] | None = None
-
-        # What the executor needs from the parts that are built after it. The agent sets these.
-        self.metrics = session_pb2.NodeMetrics()
-        self.used_bytes: Callable[[], float] = lambda: 0
-        self.was_connected_at: Callable[[int], bool] = lambda _: False
 
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[None]:
@@ -149,14 +145,12 @@ class Foundation:
             self.settings,
             self.cluster,
             self.cluster_clock,
-            metrics=lambda: self.metrics,
             constraints=self.credentials.loaded.leaf.constraints if self.credentials else None,
             confinement=self.confinement,
             store=self.releases,
-            was_connected_at=lambda at_ms: self.was_connected_at(at_ms),
+            was_connected_at=self.contact.was_connected_at,
             env_file=self._env_file,
             load_config=self._load_config,
-            used_bytes=lambda: self.used_bytes(),
         )
 
 

@@ -18,6 +18,7 @@ from tests.support.fakes.dispatcher import IdleDispatcher
 from worker_agent.agent import HANDOFF_TIMEOUT_S, STORES_DIRECTORY
 from worker_agent.cluster.session.assignments import AssignmentTracker, decode
 from worker_agent.cluster.session.cluster_clock import ClusterClock
+from worker_agent.cluster.session.contact import LeaderContact
 from worker_agent.cluster.session.driver import SessionDriver
 from worker_agent.cluster.session.machine import WorkerSession
 from worker_agent.cluster.shards.host import Shards
@@ -100,16 +101,17 @@ class Agent:
         self.shards.attach(self.transport)
         router = Router(self.shards, cast("Any", ForwardingLinks(worker)), name)
         self._operations = Operations(StateCore(self.shards, router, settings))
+        clock = ClusterClock(worker)
         self._driver = SessionDriver(
             session=session,
             assignments=AssignmentTracker(stored, plan.workers.min_in_sync),
             shards=self.shards,
             launcher=cast("Any", IdleLauncher()),
             discovery=EmbeddedDiscovery(tuple(MasterSettings(id, id, id, id) for id in cluster.ids)),
-            clock=ClusterClock(worker),
+            clock=clock,
             assignment_path=assignment_path,
             metrics=self._metrics,
-            suspect_s=cluster.config.session.suspect_s,
+            contact=LeaderContact(clock, cluster.config.session.suspect_s),
             reporter=MetricsReporter(
                 worker,
                 RecordedMetrics(worker.monotonic()),

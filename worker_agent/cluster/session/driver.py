@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
@@ -29,6 +28,7 @@ from worker_agent.cluster.replication.interface import ShardView
 from worker_agent.cluster.session import interface
 from worker_agent.cluster.session.assignments import AssignmentTracker, Persist
 from worker_agent.cluster.session.cluster_clock import ClusterClock
+from worker_agent.cluster.session.contact import LeaderContact
 from worker_agent.cluster.session.interface import Phase
 from worker_agent.cluster.session.machine import WorkerSession
 from worker_agent.cluster.session.stream import MasterStream
@@ -127,7 +127,7 @@ class SessionDriver:
         reporter: HeartbeatObserver,
         masters: Masters,
         credentials: Credentials | None,
-        suspect_s: float,
+        contact: LeaderContact,
     ) -> None:
         self._session = session
         self._assignments = assignments
@@ -141,7 +141,7 @@ class SessionDriver:
         self._masters = masters
         self._digests = masters.digests
         self._credentials = credentials
-        self._suspect_s = suspect_s
+        self._contact = contact
         self._loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[interface.End] = self._loop.create_future()
         self._lease_number = 0
@@ -150,9 +150,6 @@ class SessionDriver:
         """The session lease's expiry time, as last passed to the launcher."""
         self._storage_problem = ""
         self._sessions_opened = 0
-        self._in_contact_since_ms = 0
-        self._in_contact_until_s = -math.inf
-        """When the leader begins to suspect this worker, unless another grant arrives first."""
         self._events: deque[interface.Event] = deque()
         self._is_busy = False
         self._timer: asyncio.TimerHandle | None = None
@@ -176,13 +173,6 @@ class SessionDriver:
     def sessions_opened(self) -> int:
         """Number of sessions opened by this process."""
         return self._sessions_opened
-
-    def was_connected_at(self, at_unix_ms: int) -> bool:
-        """Return whether the worker has been in contact with a leader ever since a time.
-
-        An open session does not show that. It outlasts a pause during which the leader reports the worker as down.
-        """
-        return self._clock.monotonic() < self._in_contact_until_s and self._in_contact_since_ms <= at_unix_ms
 
     def start(self) -> None:
         """Start connecting to the leader."""
@@ -405,16 +395,10 @@ class SessionDriver:
             self._digests.amend(SHARD_MAP, response.shard_map_digest)
             return
         if response.HasField("lease_grant"):
-            self._note_contact()
+            self._contact.note_grant()
             self._reporter.on_lease_grant(response.lease_grant)
             self._digests.announce(response.lease_grant.cache_digests, self._session.heartbeat_s)
         self._feed(interface.Received(stream, response))
-
-    def _note_contact(self) -> None:
-        now_s = self._clock.monotonic()
-        if now_s >= self._in_contact_until_s:
-            self._in_contact_since_ms = self._clock.wall_ms()
-        self._in_contact_until_s = now_s + self._suspect_s
 
     def _log_changes(self) -> None:
         """Log session opens and losses, and each new reason for failing to connect."""

@@ -3,7 +3,6 @@
 from unittest import mock
 
 from coordinator.api.v1.catalog_pb2 import AppInstance
-from coordinator.api.v1.session_pb2 import NodeMetrics
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model import ManualClock
 from worker_agent.tasks.executor.executor import Executor
@@ -16,7 +15,6 @@ async def test_configured_weight_applies_until_the_masters_know_the_worker() -> 
         WorkerSettings(id="w1", weight=4),
         mock.Mock(),
         ManualClock(),
-        NodeMetrics,
         None,
         store=mock.Mock(),
         was_connected_at=mock.Mock(),
