@@ -9,22 +9,25 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from coordinator.apps.deployments.storage import ArchiveStorage
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.env_file import EnvironmentFile
+from coordinator.common.config.machine_share import MachineShare
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model import SystemClock
-from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.endpoints import worker_endpoints
 from coordinator.common.runtime.files import read_if_exists
 from coordinator.common.runtime.lock import DirectoryLock
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.tls import certificates
 from coordinator.common.tls.credentials import daemon_credentials
+from worker_agent.cluster.context import ASSIGNMENT_FILE, WorkerContext, find_shard_workers
 from worker_agent.cluster.session.assignments import Stored, decode
 from worker_agent.cluster.session.cluster_clock import ClusterClock
 from worker_agent.cluster.session.contact import LeaderContact
@@ -38,120 +41,147 @@ from worker_agent.tasks.releases.store import ReleaseStore
 if TYPE_CHECKING:
     from worker_agent.tasks.executor.executor import Executor
 
-ASSIGNMENT_FILE = "assignment.bin"
+LoadConfig = Callable[[Mapping[str, str]], ClusterConfig]
 
 _log = logging.getLogger(__name__)
 
 
+@dataclass(frozen=True, kw_only=True)
 class Foundation:
-    """A worker's directory, credentials, connections to the cluster, and executor. Use it within `opened`.
+    """A worker that has locked its directory, and has begun to load its app."""
+
+    context: WorkerContext
+    client: AsyncClusterClient
+    archives: ArchiveStorage
+    releases: ReleaseStore
+    executor: Executor | None
+    """None if the worker runs no app."""
+    loading: asyncio.Task[None] | None
+    """Runs `Executor.load`."""
+
+    async def wait_until_loaded(self) -> None:
+        """Wait until the app has been imported, if there is one. Raises the errors of `Executor.load`."""
+        if self.loading is not None:
+            await self.loading
+
+
+@asynccontextmanager
+async def open_foundation(
+    config: ClusterConfig,
+    settings: WorkerSettings,
+    *,
+    share: MachineShare | None = None,
+    config_source: Path | None = None,
+    env_file: EnvironmentFile | None = None,
+    load_config: LoadConfig | None = None,
+) -> AsyncIterator[Foundation]:
+    """Lock the directory, connect, and begin to load the app. Raises CoordinatorError or OSError.
 
     Args:
         config_source: The file that the configuration came from.
         load_config: Reads the configuration again, with the overrides in an environment.
     """
-
-    def __init__(
-        self,
-        config: ClusterConfig,
-        settings: WorkerSettings,
-        *,
-        config_source: Path | None = None,
-        env_file: EnvironmentFile | None = None,
-        load_config: Callable[[Mapping[str, str]], ClusterConfig] | None = None,
-    ) -> None:
-        self.config = config
-        self.settings = settings
-        self.clock = SystemClock()
-        self.cluster_clock = ClusterClock(self.clock)
-        self.contact = LeaderContact(self.cluster_clock, config.session.for_worker(settings.stateless).suspect_s)
-        self.directory = Path(config.data_directory) / settings.id
-        self.assignment_path = self.directory / ASSIGNMENT_FILE
-        self.heartbeat_s = config.session.for_worker(settings.stateless).heartbeat_s
-        self.executor: Executor | None = None
-        """None if the worker runs no app."""
-        self._config_source = config_source
-        self._env_file = env_file
-        self._load_config = load_config
-        self._loading: asyncio.Task[None] | None = None
-
-    @asynccontextmanager
-    async def opened(self) -> AsyncIterator[None]:
-        """Lock the directory, connect, and begin to load the app. Raises CoordinatorError or OSError."""
-        async with AsyncExitStack() as stack:
-            self.endpoints = await in_thread(worker_endpoints, self.settings, self.config.masters)
-            lock = DirectoryLock(self.directory)
-            await in_thread(lock.acquire)
-            stack.callback(lock.release)
-            self.stored = await in_thread(self._read_assignment)
-            self.credentials = daemon_credentials(self.config, certificates.Role.WORKER, self.settings.id)
-            await self._plan_confinement()
-            await self._connect(stack)
-            self._open_releases(stack)
-            if self.settings.app:
-                self.executor = self._create_executor()
-                stack.push_async_callback(self.executor.close)
-                self._loading = asyncio.create_task(self.executor.load())
-                stack.push_async_callback(_cancel, self._loading)
-            yield
-
-    async def wait_until_loaded(self) -> None:
-        """Wait until the app has been imported, if there is one. Raises the errors of `Executor.load`."""
-        if self._loading is not None:
-            await self._loading
-
-    async def shard_workers(self) -> set[str]:
-        """Return the shard workers' gRPC addresses. Without the masters, use the last known shard map."""
-        shard_map = self.cluster.task_router.calls.map
-        with suppress(CoordinatorError):
-            await shard_map.poll(self.heartbeat_s)
-        return shard_map.cached.worker_addresses() if shard_map.cached else set()
-
-    def _read_assignment(self) -> Stored | None:
-        content = read_if_exists(self.assignment_path)
-        return None if content is None else decode(content, str(self.assignment_path))
-
-    async def _plan_confinement(self) -> None:
-        own = app_directory(self.config, self.settings.id)
-        self.confinement = await in_thread(plan_confinement, self.config, self.settings, self._config_source, own)
-        for gap in self.confinement.gaps:
-            _log.warning("%s", gap)
-
-    async def _connect(self, stack: AsyncExitStack) -> None:
-        masters = [master.grpc_address for master in self.config.masters]
-        self.cluster = await stack.enter_async_context(AsyncClusterClient(masters, credentials=self.credentials))
-        self.cluster.master_connections.learn(self.stored.assignment.masters if self.stored else ())
-        self.cluster.task_router.catalog.instance_id = self.settings.id
-        self.links = Links(self.credentials, LINK_METHODS)
-        stack.push_async_callback(self.links.close)
-        connections = self.cluster.worker_connections
-        self.relays = Relays(self.links, self.shard_workers, connections.retire)
-        stack.push_async_callback(self.relays.close)
-        connections.use_links(self.links.channel, self.relays.grpc_address)
-
-    def _open_releases(self, stack: AsyncExitStack) -> None:
-        self.archives = ArchiveStorage(self.cluster.task_router.calls)
-        unpacked = releases_directory(self.config, self.settings.id)
-        is_confined = bool(self.confinement.options)
-        self.releases = ReleaseStore(self.directory, unpacked, self.archives.fetch, is_confined=is_confined)
-        stack.callback(self.releases.close)
-
-    def _create_executor(self) -> Executor:
-        with without_garbage_collection():
-            from worker_agent.tasks.executor.executor import Executor  # A worker without an app does not need it.
-
-        return Executor(
-            self.config,
-            self.settings,
-            self.cluster,
-            self.cluster_clock,
-            constraints=self.credentials.loaded.leaf.constraints if self.credentials else None,
-            confinement=self.confinement,
-            store=self.releases,
-            was_connected_at=self.contact.was_connected_at,
-            env_file=self._env_file,
-            load_config=self._load_config,
+    async with AsyncExitStack() as stack:
+        context, client = await _open_context(stack, config, settings, share=share, config_source=config_source)
+        archives = ArchiveStorage(client.task_router.calls)
+        unpacked = releases_directory(config, settings.id)
+        is_confined = bool(context.confinement.options)
+        releases = ReleaseStore(context.directory, unpacked, archives.fetch, is_confined=is_confined)
+        stack.callback(releases.close)
+        executor = None
+        loading = None
+        if settings.app:
+            executor = _create_executor(context, client, releases, env_file=env_file, load_config=load_config)
+            stack.push_async_callback(executor.close)
+            loading = asyncio.create_task(executor.load())
+            stack.push_async_callback(_cancel, loading)
+        yield Foundation(
+            context=context, client=client, archives=archives, releases=releases, executor=executor, loading=loading
         )
+
+
+async def _open_context(
+    stack: AsyncExitStack,
+    config: ClusterConfig,
+    settings: WorkerSettings,
+    *,
+    share: MachineShare | None,
+    config_source: Path | None,
+) -> tuple[WorkerContext, AsyncClusterClient]:
+    endpoints = await in_thread(worker_endpoints, settings, config.masters)
+    directory = Path(config.data_directory) / settings.id
+    lock = DirectoryLock(directory)
+    await in_thread(lock.acquire)
+    stack.callback(lock.release)
+    stored = await in_thread(_read_assignment, directory / ASSIGNMENT_FILE)
+    credentials = daemon_credentials(config, certificates.Role.WORKER, settings.id)
+    confinement = await in_thread(plan_confinement, config, settings, config_source, app_directory(config, settings.id))
+    for gap in confinement.gaps:
+        _log.warning("%s", gap)
+
+    masters = [master.grpc_address for master in config.masters]
+    client = await stack.enter_async_context(AsyncClusterClient(masters, credentials=credentials))
+    client.master_connections.learn(stored.assignment.masters if stored else ())
+    client.task_router.catalog.instance_id = settings.id
+    links = Links(credentials, LINK_METHODS)
+    stack.push_async_callback(links.close)
+    session = config.session.for_worker(settings.stateless)
+    shard_workers = partial(find_shard_workers, client.task_router, session.heartbeat_s)
+    relays = Relays(links, shard_workers, client.worker_connections.retire)
+    stack.push_async_callback(relays.close)
+    client.worker_connections.use_links(links.channel, relays.grpc_address)
+
+    clock = SystemClock()
+    cluster_clock = ClusterClock(clock)
+    context = WorkerContext(
+        config=config,
+        settings=settings,
+        share=share,
+        endpoints=endpoints,
+        directory=directory,
+        stored=stored,
+        credentials=credentials,
+        confinement=confinement,
+        clock=clock,
+        cluster_clock=cluster_clock,
+        contact=LeaderContact(cluster_clock, session.suspect_s),
+        masters=client.master_connections,
+        workers=client.worker_connections,
+        router=client.task_router,
+        links=links,
+        relays=relays,
+    )
+    return context, client
+
+
+def _read_assignment(path: Path) -> Stored | None:
+    content = read_if_exists(path)
+    return None if content is None else decode(content, str(path))
+
+
+def _create_executor(
+    context: WorkerContext,
+    client: AsyncClusterClient,
+    releases: ReleaseStore,
+    *,
+    env_file: EnvironmentFile | None,
+    load_config: LoadConfig | None,
+) -> Executor:
+    with without_garbage_collection():
+        from worker_agent.tasks.executor.executor import Executor  # A worker without an app does not need it.
+
+    return Executor(
+        context.config,
+        context.settings,
+        client,
+        context.cluster_clock,
+        constraints=context.credentials.loaded.leaf.constraints if context.credentials else None,
+        confinement=context.confinement,
+        store=releases,
+        was_connected_at=context.contact.was_connected_at,
+        env_file=env_file,
+        load_config=load_config,
+    )
 
 
 async def _cancel(task: asyncio.Task[None]) -> None:

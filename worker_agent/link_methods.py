@@ -1,4 +1,7 @@
-"""The methods that workers call on their links, and not over gRPC."""
+"""The methods that workers call on their links, and not over gRPC.
+
+Both ends need the list. It is not in server.py, because foundation.py creates the calling end before that is imported.
+"""
 
 from worker_agent.cluster.replication.transport import OPEN_METHOD
 from worker_agent.common.link.relay import RELAY_METHOD

@@ -255,18 +255,19 @@ async def _run_agent(
     gc.set_threshold(GC_THRESHOLD)
     # Imported late so that `--version`, `--help` and configuration errors do not wait for gRPC to load.
     with without_garbage_collection():
-        from worker_agent.foundation import Foundation
+        from worker_agent.foundation import open_foundation
 
     stop_signal: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     on_stop_signal(stop_signal.set_result)
-    foundation = Foundation(config, settings, config_source=source, env_file=env_file, load_config=load_config)
-    async with foundation.opened():
+    async with open_foundation(
+        config, settings, share=share, config_source=source, env_file=env_file, load_config=load_config
+    ) as foundation:
         # Meanwhile, another process imports the app.
         await import_in_thread("worker_agent.agent")
         await in_thread(build_version)
-        from worker_agent.agent import WorkerAgent
+        from worker_agent.agent import create_agent
 
-        agent = WorkerAgent(foundation, accepted_cluster_id=accept_cluster, share=share)
+        agent = await create_agent(foundation, accepted_cluster_id=accept_cluster)
         stop_signal.add_done_callback(lambda done: _stop(agent, signal_name=done.result()))
         end = await _supervise(agent, reloader, config=config, settings=settings)
     _schedule_forced_exit(end)

@@ -42,62 +42,49 @@ from coordinator.api.v1 import (
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.channels import server_options
-from coordinator.common.runtime.endpoints import WorkerPort
 from coordinator.common.runtime.grpc.errors import ErrorInterceptor
 from coordinator.common.runtime.grpc.handlers import Continuation, generic_handlers_only, wrap_handler
-from coordinator.common.tls.credentials import Credentials, add_port
-from coordinator.features.auth.access.guard import SERVICE_NAME, Guard
-from worker_agent.common.link.relay import Relays
+from coordinator.common.tls.credentials import add_port
+from coordinator.features.auth.access.guard import SERVICE_NAME
+from worker_agent.cluster.assembly import ClusterParts
+from worker_agent.cluster.context import WorkerContext
 from worker_agent.common.link.server import LinkServer
 from worker_agent.link_methods import LINK_METHODS
-from worker_agent.tasks.rpc.service import TaskService
+from worker_agent.tasks.assembly import TaskParts
 
 STOP_GRACE_S = 1.0
 """Grace period for in-flight calls at shutdown."""
 
 
 class WorkerServer:
-    """A server at "host:port" (port 0 picks a free one). Without credentials it has no TLS or authorization."""
+    """Serves the parts' gRPC services. Without credentials it has no TLS or authorization."""
 
-    def __init__(
-        self,
-        address: str,
-        credentials: Credentials | None,
-        state: state_pb2_grpc.StateServiceServicer,
-        replication: replication_pb2_grpc.ReplicationServiceServicer,
-        launches: launch_pb2_grpc.LaunchServiceServicer,
-        tasks: TaskService,
-        quotas: quota_pb2_grpc.QuotaServiceServicer,
-        schedules: schedule_pb2_grpc.ScheduleServiceServicer,
-        blobs: blob_pb2_grpc.BlobServiceServicer,
-        users: user_pb2_grpc.UserServiceServicer,
-        app: app_pb2_grpc.AppServiceServicer,
-        guard: Guard,
-        relays: Relays,
-    ) -> None:
-        self._address = address
-        self._credentials = credentials
+    def __init__(self, context: WorkerContext, cluster: ClusterParts, tasks: TaskParts) -> None:
+        guard = cluster.guard
+        self._address = context.endpoints["grpc"].bind
+        self._peer = context.endpoints.get("peer")
+        self._credentials = context.credentials
         self._calls = OpenCalls()
         self._health = health.aio.HealthServicer()
         interceptors = (ErrorInterceptor(), guard.interceptor, self._calls)
         self._server = aio.server(interceptors=interceptors, options=server_options())
-        self.links = LinkServer(credentials, relays.Relay)
+        self.links = LinkServer(context.credentials, context.relays.Relay)
         self._services: list[grpc.GenericRpcHandler] = []
         self._authorization = guard.interceptor
         registrar = generic_handlers_only(self._server, self._services)
-        state_pb2_grpc.add_StateServiceServicer_to_server(state, registrar)
+        state_pb2_grpc.add_StateServiceServicer_to_server(cluster.state, registrar)
         replication_pb2_grpc.add_ReplicationServiceServicer_to_server(
-            replication, generic_handlers_only(None, self._services)
+            cluster.replication, generic_handlers_only(None, self._services)
         )
         link_pb2_grpc.add_LinkServiceServicer_to_server(self.links, registrar)
-        launch_pb2_grpc.add_LaunchServiceServicer_to_server(launches, registrar)
-        task_pb2_grpc.add_TaskServiceServicer_to_server(tasks, registrar)
-        dispatch_pb2_grpc.add_DispatchServiceServicer_to_server(tasks, registrar)
-        quota_pb2_grpc.add_QuotaServiceServicer_to_server(quotas, registrar)
-        schedule_pb2_grpc.add_ScheduleServiceServicer_to_server(schedules, registrar)
-        blob_pb2_grpc.add_BlobServiceServicer_to_server(blobs, registrar)
-        user_pb2_grpc.add_UserServiceServicer_to_server(users, registrar)
-        app_pb2_grpc.add_AppServiceServicer_to_server(app, registrar)
+        launch_pb2_grpc.add_LaunchServiceServicer_to_server(cluster.launch_service, registrar)
+        task_pb2_grpc.add_TaskServiceServicer_to_server(tasks.task_service, registrar)
+        dispatch_pb2_grpc.add_DispatchServiceServicer_to_server(tasks.task_service, registrar)
+        quota_pb2_grpc.add_QuotaServiceServicer_to_server(tasks.quota_service, registrar)
+        schedule_pb2_grpc.add_ScheduleServiceServicer_to_server(tasks.schedule_service, registrar)
+        blob_pb2_grpc.add_BlobServiceServicer_to_server(tasks.blob_service, registrar)
+        user_pb2_grpc.add_UserServiceServicer_to_server(tasks.user_service, registrar)
+        app_pb2_grpc.add_AppServiceServicer_to_server(tasks.app_service, registrar)
         access_pb2_grpc.add_DaemonAccessServiceServicer_to_server(guard, registrar)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
         files = (
@@ -123,7 +110,7 @@ class WorkerServer:
         """The number of open calls and streams."""
         return self._calls.count + len(self.links.calls)
 
-    async def start(self, peer: WorkerPort | None) -> str:
+    async def start(self) -> str:
         """Start listening, also on the peer port if there is one, and return the bound gRPC address.
 
         Raises InvalidRequest if the address is malformed, and CoordinatorError if it cannot be bound.
@@ -137,8 +124,8 @@ class WorkerServer:
                 "free the port or configure another grpc_address or grpc_bind"
             )
         await self.links.add(LINK_METHODS, self._services, self._authorization)
-        if peer:
-            await self.links.start(peer)
+        if self._peer:
+            await self.links.start(self._peer)
         await self._server.start()
         await self._health.set("", health_pb2.HealthCheckResponse.SERVING)
         return join_address(host, bound_port)

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Coroutine, Iterator
+from contextlib import AsyncExitStack
 from contextvars import Context
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+
+_log = logging.getLogger(__name__)
 
 
 def ignore_error(name: str, error: BaseException) -> None:
@@ -62,3 +66,11 @@ class BackgroundTasks:
         self._tasks.pop(task, None)
         if self._on_error is not None and not task.cancelled() and (error := task.exception()) is not None:
             self._on_error(task.get_name(), error)
+
+
+def run_in_background(stack: AsyncExitStack, *coroutines: Coroutine[Any, Any, None]) -> None:
+    """Run coroutines as tasks until `stack` closes, and log those that fail."""
+    tasks = BackgroundTasks(lambda _, error: _log.error("background task failed", exc_info=error))
+    for coroutine in coroutines:
+        tasks.spawn(coroutine)
+    stack.push_async_callback(tasks.close)

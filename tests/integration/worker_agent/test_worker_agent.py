@@ -37,10 +37,10 @@ from coordinator.local.daemons import Daemon
 from tests.support.fakes.leader import FakeMaster, FakeSession
 from tests.support.forking import ForkedDaemon
 from tests.support.waiting import WAIT_S
-from worker_agent.agent import WorkerAgent
+from worker_agent.agent import WorkerAgent, create_agent
 from worker_agent.cluster.session.assignments import decode
 from worker_agent.cluster.session.interface import End
-from worker_agent.foundation import Foundation
+from worker_agent.foundation import open_foundation
 
 PRIMARY = session_pb2.REPLICA_ROLE_PRIMARY
 JOINING = session_pb2.REPLICA_ROLE_JOINING
@@ -95,9 +95,9 @@ async def running(
     directory: Path, *masters: FakeMaster, worker_id: str = "w1", **settings: Any
 ) -> AsyncIterator[tuple[WorkerAgent, asyncio.Task[End]]]:
     """Start an agent and wait until it is ready. Stop it on exit if it is still running."""
-    foundation = Foundation(make_config(directory, *masters), WorkerSettings(id=worker_id, zone="z1", **settings))
-    async with foundation.opened():
-        agent = WorkerAgent(foundation)
+    worker = WorkerSettings(id=worker_id, zone="z1", **settings)
+    async with open_foundation(make_config(directory, *masters), worker) as foundation:
+        agent = await create_agent(foundation)
         task = asyncio.create_task(agent.run())
         ready = asyncio.create_task(agent.ready.wait())
         await asyncio.wait({task, ready}, timeout=WAIT_S, return_when=asyncio.FIRST_COMPLETED)

@@ -1,4 +1,4 @@
-"""One worker process: the shipped components, wired as in worker_agent/agent.py, without gRPC, cron or tasks."""
+"""One worker process: the shipped components, wired as in worker_agent/cluster/assembly.py, without gRPC or cron."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from coordinator.common.rpc.masters import Masters
 from coordinator.common.runtime.files import read_if_exists
 from tests.sim.cluster.transports import ForwardingLinks, PeerTransport
 from tests.support.fakes.dispatcher import IdleDispatcher
-from worker_agent.agent import HANDOFF_TIMEOUT_S, STORES_DIRECTORY
+from worker_agent.agent import HANDOFF_TIMEOUT_S
+from worker_agent.cluster.assembly import STORES_DIRECTORY
+from worker_agent.cluster.context import ASSIGNMENT_FILE
 from worker_agent.cluster.session.assignments import AssignmentTracker, decode
 from worker_agent.cluster.session.cluster_clock import ClusterClock
 from worker_agent.cluster.session.contact import LeaderContact
@@ -29,7 +31,6 @@ from worker_agent.cluster.storage.commit_loop import CommitLoop
 from worker_agent.cluster.telemetry.histograms import HistogramReporter
 from worker_agent.cluster.telemetry.recorded import RecordedMetrics
 from worker_agent.cluster.telemetry.reporter import MetricsReporter
-from worker_agent.foundation import ASSIGNMENT_FILE
 
 if TYPE_CHECKING:
     from tests.sim.cluster.worker import Worker

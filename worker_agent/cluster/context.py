@@ -1,0 +1,70 @@
+"""What all parts of a worker are built on. It is imported before the app begins to load, so it imports little."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from coordinator.common.config.machine_share import MachineShare
+from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.model import UNSET_MS, Clock, WallMs
+from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.rpc.masters import Masters
+from coordinator.common.rpc.workers import WorkerLinks
+from coordinator.common.runtime.endpoints import WorkerPort
+from coordinator.common.tls.credentials import Credentials
+from coordinator.features.tasks.router import TaskRouter
+from worker_agent.cluster.session.assignments import Stored
+from worker_agent.cluster.session.cluster_clock import ClusterClock
+from worker_agent.cluster.session.contact import LeaderContact
+from worker_agent.common.link.client import Links
+from worker_agent.common.link.relay import Relays
+from worker_agent.common.process.confinement.plan import Confinement
+
+ASSIGNMENT_FILE = "assignment.bin"
+
+
+@dataclass(frozen=True, kw_only=True)
+class WorkerContext:
+    """A worker's settings, locked directory, credentials, clocks and connections to the cluster."""
+
+    config: ClusterConfig
+    settings: WorkerSettings
+    share: MachineShare | None
+    """Set if this is one of several workers that `clusterctl serve` runs on a machine."""
+    endpoints: dict[str, WorkerPort]
+    directory: Path
+    stored: Stored | None
+    """The assignment that was on the disk at the start."""
+    credentials: Credentials | None
+    confinement: Confinement
+    clock: Clock
+    cluster_clock: ClusterClock
+    contact: LeaderContact
+    masters: Masters
+    workers: WorkerLinks
+    router: TaskRouter
+    links: Links
+    relays: Relays
+
+    @property
+    def heartbeat_s(self) -> float:
+        return self.config.session.for_worker(self.settings.stateless).heartbeat_s
+
+    @property
+    def slowdown(self) -> float:
+        """The factor by which heartbeats and session timeouts are slower. It is above 1 for a stateless worker."""
+        return self.heartbeat_s / self.config.session.heartbeat_s
+
+    @property
+    def certificate_expires_ms(self) -> WallMs:
+        return self.credentials.expires_ms if self.credentials else UNSET_MS
+
+
+async def find_shard_workers(router: TaskRouter, timeout_s: float) -> set[str]:
+    """Return the shard workers' gRPC addresses. Without the masters, use the last known shard map."""
+    shard_map = router.calls.map
+    with suppress(CoordinatorError):
+        await shard_map.poll(timeout_s)
+    return shard_map.cached.worker_addresses() if shard_map.cached else set()

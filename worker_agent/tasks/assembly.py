@@ -1,0 +1,237 @@
+"""Assemble the parts that run tasks on a worker's shards. agent.py starts and stops them in order.
+
+    clients, gateway --> task service --> intake --> owners, dispatcher --> shards
+                                                        |<--> executor --> handler processes        with --app
+
+The executor already exists, because foundation.py has begun to load the app.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import TYPE_CHECKING
+
+from coordinator.api.v1.session_pb2 import NodeMetrics
+from coordinator.apps.deployments.storage import ArchiveStorage
+from coordinator.client import AsyncClusterClient
+from coordinator.common.runtime.background import run_in_background
+from coordinator.common.runtime.threads import in_thread
+from coordinator.features.auth.tokens.verifier import TokenVerifier
+from worker_agent.cluster.assembly import ClusterParts, TaskHooks
+from worker_agent.cluster.blobs.service import BlobService
+from worker_agent.cluster.context import WorkerContext
+from worker_agent.cluster.telemetry.unserved import Unserved
+from worker_agent.common.process.confinement.plan import app_directory
+from worker_agent.common.process.heap import import_in_thread
+from worker_agent.common.process.stop_barrier import StopBarrier
+from worker_agent.common.protocol.settings import SdkSettings
+from worker_agent.tasks.load.sampler import LoadSampler
+from worker_agent.tasks.owner.host import Owners
+from worker_agent.tasks.owner.retention import released_holders
+from worker_agent.tasks.quotas.service import QuotaService
+from worker_agent.tasks.releases.mirror import ReleaseMirror
+from worker_agent.tasks.releases.store import ReleaseStore
+from worker_agent.tasks.rpc.app import AppService
+from worker_agent.tasks.rpc.callers import Callers, check_user_access
+from worker_agent.tasks.rpc.deliveries import Deliveries
+from worker_agent.tasks.rpc.intake import Intake
+from worker_agent.tasks.rpc.issuer import Issuer
+from worker_agent.tasks.rpc.schedules import ScheduleService
+from worker_agent.tasks.rpc.service import TaskService
+from worker_agent.tasks.sources.host import Sources
+from worker_agent.tasks.state_access import check_access
+from worker_agent.tasks.users.service import UserService
+
+if TYPE_CHECKING:  # A worker without an app or without a gateway does not load these.
+    from worker_agent.tasks.executor.executor import Executor
+    from worker_agent.tasks.gateway.server import Gateway
+
+_log = logging.getLogger(__name__)
+
+
+def create_task_hooks(client: AsyncClusterClient, executor: Executor | None) -> TaskHooks:
+    """Return what the cluster's parts need to know about tasks."""
+    return TaskHooks(
+        client=client.tasks,
+        check_grant=check_access,
+        released_holders=partial(released_holders, client.task_router.statuses),
+        job_variables=executor.releases.job_variables if executor else None,
+    )
+
+
+async def import_gateway(context: WorkerContext) -> None:
+    """Import the HTTP gateway if the worker has one, so that its start does not wait for that."""
+    if "gateway" in context.endpoints:
+        await import_in_thread("worker_agent.tasks.gateway.server")
+
+
+class TaskParts:
+    """A worker's owners, the gRPC services around them, its gateway and its executor."""
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        cluster: ClusterParts,
+        *,
+        client: AsyncClusterClient,
+        executor: Executor | None,
+        releases: ReleaseStore,
+        archives: ArchiveStorage,
+    ) -> None:
+        config = context.config
+        router = client.task_router
+        core = cluster.state.core
+        self._context = context
+        self._client = client
+        self._node = cluster.node
+        self._releases = releases
+        self.executor = executor
+        self.unserved = Unserved()
+
+        # Who is calling.
+        self._issuer = Issuer(config.sign_in, context.clock) if config.sign_in.issuer else None
+        self.tokens = TokenVerifier(
+            client.internal.sync_tokens,
+            context.clock,
+            digests=client.master_connections.digests,
+            identify_issued=self._issuer.identify if self._issuer else None,
+        )
+        callers = Callers(self.tokens, cluster.grants, router.catalog, config.tasks)
+
+        # The owners, and the ways in which tasks reach them.
+        self.owners = Owners(
+            self._node.id,
+            config,
+            shards=cluster.shards,
+            core=core,
+            catalog=router.catalog,
+            quotas=client.quotas.policy_cache,
+            grants=cluster.grants,
+            clock=context.cluster_clock,
+        )
+        deliveries = Deliveries(client.internal.send_state, context.cluster_clock)
+        self.intake = Intake(self.owners, router, callers, client.quotas, deliveries, config.tasks)
+        self.owners.start(self.intake)
+        self._sources = Sources(config.tasks.sources, cluster.shards, router)
+
+        # The gRPC services.
+        self.task_service = TaskService(self.owners, router, callers, self.intake, self._weight_of, self.unserved)
+        self.quota_service = QuotaService(cluster.shards, client.quotas, context.cluster_clock, cluster.grants)
+        self.schedule_service = ScheduleService(
+            self.owners, core.send, router, callers, arguments=self.intake.arguments
+        )
+        self.blob_service = BlobService(cluster.blobs, callers.identify, partial(check_user_access, self.owners))
+        self.user_service = UserService(
+            core,
+            cluster.blobs,
+            self.owners,
+            disk=cluster.disk,
+            sdk=SdkSettings.from_config(config, app_directory(config, self._node.id)),
+            forget=executor.forget if executor else None,
+            has_issuer=bool(self._issuer),
+        )
+        self.app_service = AppService(executor, self._node.id, store=releases, storage=archives)
+
+        # What only some workers start.
+        self._gateway: Gateway | None = None
+        self._gateway_address = ""
+        self._tasks_ended: StopBarrier | None = None
+        self._requests_ended: StopBarrier | None = None
+
+    # Starting. Each method leaves on the stack what undoes it.
+
+    def start_tokens(self, stack: AsyncExitStack) -> None:
+        """Follow the cluster's bearer tokens, and the keys of the sign-in provider."""
+        stack.push_async_callback(self.tokens.close)
+        self.tokens.start_polling()
+        if self._issuer:
+            stack.push_async_callback(self._issuer.close)
+            self._issuer.start_polling()
+
+    def start_upkeep(self, stack: AsyncExitStack) -> None:
+        """Read the message brokers, and keep copies of the releases on a worker that holds shards."""
+        run_in_background(stack, self._sources.run())
+        if not self._context.settings.stateless:
+            mirror = ReleaseMirror(self._releases, self._context.masters, self._context.router.catalog)
+            run_in_background(stack, mirror.run())
+
+    async def start_gateway(self, stack: AsyncExitStack, *, health: Callable[[], str]) -> None:
+        """Start the HTTP gateway, if this worker has one."""
+        context = self._context
+        endpoint = context.endpoints.get("gateway")
+        if endpoint is None:
+            return
+        from worker_agent.tasks.gateway.server import Gateway
+
+        self._gateway = Gateway(
+            context.settings,
+            self._client,
+            self.tokens,
+            self.executor,
+            credentials=context.credentials,
+            clock=context.cluster_clock,
+            health=health,
+            sign_in=context.config.sign_in,
+            unserved=self.unserved,
+        )
+        bound = await self._gateway.start(endpoint.bind, context.share.gateway_descriptors if context.share else ())
+        stack.push_async_callback(self._gateway.close)
+        _log.info("HTTP gateway listening on %s", bound)
+        self._gateway_address = endpoint.advertised(bound)
+
+    async def join_stop_barriers(self, stack: AsyncExitStack) -> None:
+        """Let the workers that share a machine wait for each other in `drain`."""
+        if self._context.share:
+            directory = self._context.directory.parent
+            self._tasks_ended = await in_thread(StopBarrier, directory, "tasks")
+            stack.callback(self._tasks_ended.close)
+            self._requests_ended = await in_thread(StopBarrier, directory, "requests")
+            stack.callback(self._requests_ended.close)
+
+    def start_executor(self, sampler: LoadSampler) -> None:
+        """Register the app, if there is one, and begin to take tasks. The foundation closes the executor."""
+        if self.executor is not None:
+            self.executor.start(
+                sampler,
+                incarnation=self._node.incarnation,
+                grpc_address=self._node.grpc_address,
+                gateway_address=self._gateway_address,
+            )
+
+    async def drain(self, step_grace_s: float) -> None:
+        """Finish the steps in flight. The gateway stays open meanwhile, because it may be streaming their output."""
+        leaving = []
+        if self._gateway:
+            leaving.append(self._gateway.leave())
+        if self.executor:
+            leaving.append(self.executor.drain(step_grace_s))
+        await asyncio.gather(*leaving)
+        if self._tasks_ended:
+            await self._tasks_ended.arrive(step_grace_s)
+        if self._gateway:
+            await self._gateway.close()
+        if self._requests_ended:
+            await self._requests_ended.arrive(self._context.settings.stop_grace_s)
+
+    def fill_metrics(self, metrics: NodeMetrics) -> None:
+        """Add these parts' fields to the worker's metrics."""
+        metrics.refuses_turns = self.owners.refuses_turns
+        metrics.source_problems.extend(self._sources.problems)
+        executor = self.executor
+        if executor is None:
+            return
+        metrics.running_tasks = executor.running
+        metrics.accepts_tasks = executor.accepts_tasks
+        metrics.app_error = executor.app_error
+        metrics.block_note = executor.block_note
+        executor.fill_report(metrics.app_report)
+        if executor.sandboxes.gap:
+            metrics.confinement_gaps.append(executor.sandboxes.gap)
+
+    def _weight_of(self, instance_id: str) -> float:
+        credentials = self._context.credentials
+        return credentials.policy.message.weights.get(instance_id, 1.0) if credentials else 1.0
