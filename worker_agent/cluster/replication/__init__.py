@@ -1,1 +1,1 @@
-"""Primary-secondary replication of shards, and the dual writes of a move. replica.py describes the protocol."""
+"""Primary-secondary replication of shards. replica.py describes the protocol, and streams.py the dual writes."""

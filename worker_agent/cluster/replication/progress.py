@@ -163,8 +163,9 @@ class Secondary:
     node_id: str
     phase: Phase = Phase.DISCONNECTED
     is_joining: bool = False
+    """Whether this is the target of a move. It gets a copy and the dual writes, but is not in sync yet."""
     is_counted: bool = False
-    """Whether commits already require this joining replica's acks, and reads its lease."""
+    """Whether the dual writes already wait for this joining replica's acks, and reads need its lease."""
     is_reported: bool = False
     """Whether this joining replica was reported as caught up. `is_counted` must then stay set for this epoch."""
     is_complete: bool = False

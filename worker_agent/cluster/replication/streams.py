@@ -1,5 +1,13 @@
 """Replicate records, copy chunks and the commit point from a primary to its secondaries, and collect their leases.
 
+This is where a move makes its dual writes. The move's target is a secondary with `is_joining` set. While it receives a
+copy of the rows, it also gets every new record, as the shard's other replicas do:
+
+    is_joining  is_counted  new records go to it  commits wait for its ack
+    True        False       yes                   no, so a slow copy delays no write
+    True        True        yes                   yes, so it is safe to promote
+    False       False       yes                   yes, because it is in sync
+
 Ordering rules:
 
 1. The required set grows before the masters commit a membership change, and shrinks after it. A joining replica that
@@ -80,6 +88,7 @@ class Streams:
         self._update_required()
 
     def _update_required(self) -> None:
+        """Choose the secondaries that a commit waits for. The target of a dual write is one only while counted."""
         self.required = [each for each in self.secondaries.values() if not each.is_joining or each.is_counted]
 
     def suspend_lag_detection(self, now: Monotonic) -> None:
@@ -345,6 +354,7 @@ class Streams:
             if not copy.is_begun:
                 # The first chunk resets the secondary's log, so records must not precede it.
                 return
+        # The dual write: a joining replica gets new records like any other, even while its copy is still running.
         while secondary.next <= disk.last and secondary.has_room and not secondary.is_reading:
             records = self._tail.slice(secondary.next, disk.last)
             if records:

@@ -54,6 +54,26 @@ def test_every_relative_link_has_a_target() -> None:
     assert broken == []
 
 
+def defined_names(module: Path) -> set[str]:
+    """Return a module's functions and classes, and its methods as `Class.method`."""
+    definitions = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
+    names = set()
+    for outer in ast.parse(module.read_text(encoding="utf-8")).body:
+        if isinstance(outer, definitions):
+            names.add(outer.name)
+        if isinstance(outer, ast.ClassDef):
+            names.update(f"{outer.name}.{inner.name}" for inner in outer.body if isinstance(inner, definitions))
+    return names
+
+
+def test_the_functions_that_the_architecture_follows_are_in_the_linked_files() -> None:
+    page = ROOT / "tools/docs/about/architecture.md"
+    links = re.findall(r"\[`([\w.]+)`\]\(([^)]+\.py)\)", prose(page))
+    functions = [(name, path) for name, path in links if not name.endswith(".py")]
+    assert functions
+    assert [(name, path) for name, path in functions if name not in defined_names(page.parent / path)] == []
+
+
 def test_the_guides_that_the_code_names_exist() -> None:
     code = "".join(path.read_text(encoding="utf-8") for path in [*files("*.py"), *files("*.proto")])
     named = set(re.findall(r"\b(?:tools|coordinator|worker_agent)/[\w/-]+\.md", code))
