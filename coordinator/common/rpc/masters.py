@@ -119,6 +119,11 @@ class Masters:
         self._sweep: asyncio.TimerHandle | None = None
         self._closing = BackgroundTasks()
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether a connection to any master is open."""
+        return any(link.channel.get_state() is grpc.ChannelConnectivity.READY for link in self._links.values())
+
     def learn(self, addresses: Sequence[str]) -> None:
         """Prefer these masters from now on. Keep the initial addresses too, which may be a proxy's or outside a NAT."""
         self.learned = tuple(addresses)

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.common.model import check_key, key_hash
-from coordinator.common.model.errors import IndefiniteError, InvalidRequest, NotPrimary, TimedOut
+from coordinator.common.model.errors import Expired, IndefiniteError, InvalidRequest, NotPrimary, Unreachable
 from coordinator.common.model.keys import HASH_SPACE
 from coordinator.common.rpc.digests import SHARD_MAP, SHARD_WORKERS
 from coordinator.common.rpc.forks import check_not_forked
@@ -153,7 +153,7 @@ class ShardMapCache(TableCache):
         return self._table
 
     async def table(self, timeout_s: float) -> ShardTable:
-        """Return the cached table, fetching it on first use. Raises the same errors as `Masters.call`."""
+        """Return the cached table, fetching it on first use. Raises the same errors as `refresh`."""
         check_not_forked()
         return self._table if self._table is not None else await self.refresh(timeout_s)
 
@@ -192,14 +192,21 @@ class ShardMapCache(TableCache):
         await self._digests.wait_for_poll(SHARD_WORKERS, held_digest, interval_s, wanted=never)
 
     async def refresh(self, timeout_s: float) -> ShardTable:
-        """Fetch a new table, or wait for the fetch in progress. While backing off, return the cached table."""
+        """Fetch a new table, or wait for the fetch in progress. While backing off, return the cached table.
+
+        Raises:
+            DefiniteError: The fetch failed or timed out. A caller that has already sent a change must not pass this on.
+            IndefiniteError: The client was closed.
+        """
         fetch = self.start_fetch()
         try:
             async with asyncio.timeout(max(timeout_s, 0.001)):
                 await shield(fetch)
         except TimeoutError:
             masters = ", ".join(self._masters.addresses)
-            raise TimedOut(f"timed out after {timeout_s:g} s fetching the shard map from {masters}") from None
+            if not self._masters.is_connected:
+                raise Unreachable(f"no master is reachable; tried {masters}") from None
+            raise Expired(f"timed out after {timeout_s:g} s fetching the shard map from {masters}") from None
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if not fetch.cancelled() or (task is not None and task.cancelling()):

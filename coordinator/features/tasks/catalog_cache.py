@@ -49,7 +49,7 @@ class CatalogCache(TableCache):
         return self.current
 
     async def refresh(self) -> catalog_pb2.Catalog:
-        """Fetch the catalog, or join the fetch in progress. Raises the same errors as `Masters.call`."""
+        """Fetch the catalog, or join the fetch in progress. Raises the same errors as `read_or_stale`."""
         await shield(self.start_fetch())
         return self.current
 

@@ -312,7 +312,7 @@ class StateCalls:
             return await self.map.refresh(clock.left_s())
         except CoordinatorError:
             if self._is_closed:
-                raise
+                raise IndefiniteError("the client was closed") from None
             table.clear_redirects()
             return table
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -72,6 +73,12 @@ def test_completion_without_a_cluster_is_silent(monkeypatch: pytest.MonkeyPatch)
     assert result.output.strip() == ""
 
 
+def test_help_lists_every_exit_status(capsys: pytest.CaptureFixture[str]) -> None:
+    assert cli_main.run(["--help"]) == 0
+    statuses = capsys.readouterr().out.partition("Exit status:")[2].partition("Options:")[0]
+    assert re.findall(r"\d+", statuses) == ["0", "1", "2", "3", "4", "5"]
+
+
 def test_help_imports_no_commands() -> None:
     """The top-level help lists feature commands without importing them or any slow library."""
     code = "import sys; from coordinator.cli.main import run; run(['--help']); print(*sys.modules)"
@@ -80,12 +87,15 @@ def test_help_imports_no_commands() -> None:
     assert not {"grpc", "rich", "pydantic", "asyncio", "coordinator.features.cron"} & set(modules.split())
 
 
-def test_unreachable_cluster_gives_a_one_line_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("command", ["nodes list", "state put ann a 1"])
+def test_unreachable_cluster_gives_a_one_line_error(
+    command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """An unreachable cluster gives exit status 3 and an error with the address tried and the next step."""
     address = free_address()
     ensure(tmp_path, "fleet", [(Role.OPERATOR, "ann")])
     shown = ["--certificate-directory", str(tmp_path)]
-    assert cli_main.run(["--address", address, *shown, "--timeout", "1", "nodes", "list"]) == 3
+    assert cli_main.run(["--address", address, *shown, "--timeout", "0.5", *command.split()]) == 3
     captured = capsys.readouterr()
     assert captured.out == ""
     said = " ".join(captured.err.split())

@@ -337,11 +337,10 @@ async def test_the_first_call_outlasts_busy_masters(error: CoordinatorError, mon
 
 
 async def test_first_call_fails_if_no_master_is_reachable() -> None:
-    """Without a first map, the call fails with the error from the masters."""
+    """Without a first map nothing is sent, so the error is definite."""
     async with AsyncClusterClient(["127.0.0.1:9"], timeout_s=0.5) as connection:
-        client = connection.state
-        with pytest.raises((errors.Unreachable, errors.TimedOut)):
-            await client.get(ANN, "a")
+        with pytest.raises(errors.Unreachable, match="no master is reachable"):
+            await connection.state.put(ANN, "a", b"1")
 
 
 async def test_unresponsive_master_does_not_block_a_new_client() -> None:

@@ -1,4 +1,4 @@
-"""The load that a client's shard map puts on the masters."""
+"""The load that a client's shard map puts on the masters, and the errors of a fetch."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.errors import CoordinatorError, Expired, OutcomeUnknown, TimedOut
 from coordinator.common.rpc import shard_map, table_cache
 from coordinator.common.rpc.digests import SHARD_MAP, SHARD_WORKERS
 from coordinator.common.rpc.masters import Masters
@@ -39,6 +39,21 @@ async def fetched_map() -> AsyncIterator[tuple[ShardMapCache, Masters, ScriptedM
 async def test_a_fetch_does_not_list_the_workers() -> None:
     async with fetched_map() as (_, _, master):
         assert {type(request) for request in master.requests} == {cluster_pb2.ListShardsRequest}
+
+
+@pytest.mark.parametrize(
+    ("answer", "timeout_s"),
+    [(None, 0.1), (TimedOut("no answer"), TIMEOUT_S), (OutcomeUnknown("the connection ended"), TIMEOUT_S)],
+)
+async def test_an_unanswered_fetch_is_a_definite_failure(
+    answer: CoordinatorError | None, timeout_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A fetch changes nothing, and the request that needs the map has not been sent."""
+    async with fetched_map() as (cache, _, master):
+        master.script = always(answer)
+        monkeypatch.setattr(table_cache, "STALE_TIMEOUT_S", 0.2)
+        with pytest.raises(Expired):
+            await cache.refresh(timeout_s)
 
 
 @pytest.mark.parametrize(("changed_at", "generation"), [(4, 5), (5, 5), (6, 7), (None, 7)])
