@@ -1366,7 +1366,7 @@ class LaunchStop(_message.Message):
     reason: _builtins.str
     """Human-readable reason."""
     only_if_pending: _builtins.bool
-    """Ignore this message unless the attempt has been accepted and has not started."""
+    """Leave the attempt alone if it has started."""
     @_builtins.property
     def token(self) -> Global___LaunchToken:
         """The attempt to cancel."""

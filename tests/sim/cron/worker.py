@@ -507,7 +507,10 @@ class Process:
         """Stop a run or prevent it from starting. In both cases the result is journaled before it is sent."""
         token = (stop.token.job_id, stop.token.scheduled_at_unix_ms, stop.token.attempt)
         order, entry = self.orders.get(token), self.worker.journal.get(token)
-        if stop.only_if_pending and (order is None or order.run is not None):
+        if stop.only_if_pending and order is not None and order.run is not None:
+            return
+        if stop.only_if_pending and order is None and entry is not None:
+            self._report(entry.report or _report_of(token, types_pb2.LAUNCH_STATE_LOST, reason="begun before"))
             return
         if order is not None and order.run is not None:
             self._stop_run(order, stop.reason, CANCELLED)

@@ -56,7 +56,7 @@ from worker_agent.cluster.cron.command import (
     unsupported_reason,
 )
 from worker_agent.cluster.cron.hold import Hold
-from worker_agent.cluster.cron.journal import Begin, CommitQueue, LaunchJournal
+from worker_agent.cluster.cron.journal import Begin, CommitQueue, CronJournalEntry, LaunchJournal
 from worker_agent.cluster.cron.output import LaunchKey, LaunchOutputs, RunOutput
 from worker_agent.cluster.cron.program_check import ProgramCheck, ProgramChecker
 from worker_agent.cluster.cron.results import NEVER_RAN, ResultReporter
@@ -276,16 +276,7 @@ class Launcher:
             return
         entry = self._require_journal().get(key.token)
         if entry is not None:
-            if entry.report is not None:
-                self._on_report(entry.report)
-            elif entry.run == NEVER_RAN:
-                # A crash lost the report, but the journal still says that this token must not start.
-                again = "the attempt was declined or cancelled before the worker restarted"
-                self._require_results().refuse(report_of(key, decline=session_pb2.LAUNCH_DECLINE_BUSY, reason=again))
-            else:
-                _log.warning("launch %s already started and has no result; not starting it again", key.token)
-                reason = "the attempt started earlier and left no result"
-                self._on_report(report_of(key, types_pb2.LAUNCH_STATE_LOST, reason=reason))
+            self._report_again(key, entry)
             return
         decline = self._check_admission(dispatch)
         if decline is not None:
@@ -296,6 +287,19 @@ class Launcher:
         run = CronRun(dispatch, key, self.outputs.begin(key), program, start_at)
         self._runs[key.token] = run
         self._tasks[key.token] = asyncio.create_task(self._run_and_release(run), name=f"launch {key.token}")
+
+    def _report_again(self, key: LaunchKey, entry: CronJournalEntry) -> None:
+        """Report what became of an attempt that is only in the journal."""
+        if entry.report is not None:
+            self._on_report(entry.report)
+        elif entry.run == NEVER_RAN:
+            # A crash lost the report, but the journal still says that this token must not start.
+            again = "the attempt was declined or cancelled before the worker restarted"
+            self._require_results().refuse(report_of(key, decline=session_pb2.LAUNCH_DECLINE_BUSY, reason=again))
+        else:
+            _log.warning("launch %s already started and has no result; not starting it again", key.token)
+            reason = "the attempt started earlier and left no result"
+            self._on_report(report_of(key, types_pb2.LAUNCH_STATE_LOST, reason=reason))
 
     def _check_admission(
         self, dispatch: session_pb2.LaunchDispatch
@@ -320,17 +324,16 @@ class Launcher:
             self._on_report(buffered)
             return
         run = self._runs.get(key.token)
-        if stop.only_if_pending and (run is None or not run.is_pending):
-            return
         if run is not None:
-            if run.cancelled:
+            if run.cancelled or (stop.only_if_pending and not run.is_pending):
                 return
             run.cancelled = reason
             run.stop_within(self._settings.stop_grace_s)
             return
         entry = self._require_journal().get(key.token)
-        if entry is not None and entry.report is not None:
-            self._on_report(entry.report)
+        # The leader takes a cancellation after a recall to mean that the attempt has never started.
+        if entry is not None and (entry.report is not None or stop.only_if_pending):
+            self._report_again(key, entry)
         else:
             if entry is not None:
                 reason += "; the worker had already aborted the run without a result"

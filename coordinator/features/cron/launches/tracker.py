@@ -17,6 +17,8 @@ then.
 - A WAITING launch is assigned once its start time has come, the overlap policy allows it, and a worker has a free slot.
   Slots go to the highest priority class first. The start deadline counts only time spent waiting for a worker or slot.
   It does not apply to a first attempt while the job has no available worker and catch-up is enabled.
+- While a job or all jobs are paused, the first attempt of a scheduled launch is recalled whenever it would have been
+  dispatched. A worker that has not started it gives it back, and the state machine then cancels the launch.
 - A launch with a `cancel_reason` is never dispatched. Until its worker reports, a stop is sent once per session, and
   every `dispatch_timeout_s` while the start is unconfirmed. Abandoned attempts listed in heartbeats are also stopped.
 """
@@ -47,7 +49,7 @@ from coordinator.features.cron.launches.retries import (
 from coordinator.features.cron.launches.tracked_attempt import TrackedAttempt, ack_pending, attempt_phase, lost_reason
 from coordinator.features.cron.launches.worker_slots import WorkerSlots
 from coordinator.features.cron.machine.launches import is_unstarted
-from coordinator.features.cron.machine.skipped import EDITED, JOB_PAUSED
+from coordinator.features.cron.machine.skipped import EDITED, pause_reason
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged, LaunchKey
 from coordinator.features.cron.model import COMMIT_AHEAD_MS, CronJob, Launch, LaunchState
 from coordinator.features.cron.scheduler.commit_ahead import is_ahead, is_unscheduled, start_in_ms
@@ -272,17 +274,24 @@ class LaunchTracker:
         return actions
 
     def recall(self, at: Moment, before: CronJob, after: CronJob) -> list[Action]:
-        """Take back the launches that have not started, if the job was edited or paused, or has moved.
+        """Take back the launches that have not started, if the job was edited or has moved.
 
-        The worker's report then counts as a decline. The launch is dispatched again with the current definition, or
-        cancelled if the job is paused.
+        The worker's report then counts as a decline, so the launch is dispatched again with the current definition.
         """
         actions: list[Action] = []
         for launch in self.open_launches(after.id):
-            reason = _recall_reason(launch, at, before=before, after=after)
+            reason = _recall_reason(launch, before=before, after=after)
             if reason:
                 actions.append(StopLaunch(launch.worker, *launch.key, launch.attempt, reason, only_if_pending=True))
         return actions
+
+    def recall_paused(self, at: Moment, job_ids: Iterable[str]) -> list[Action]:
+        """Take back the launches that have not started, after these jobs were paused."""
+        launches = [launch for job_id in job_ids for launch in self.open_launches(job_id)]
+        keys = [launch.key for launch in launches if launch.state is LaunchState.COMMITTED and is_unstarted(launch)]
+        for key in keys:
+            self._attempts[key].dispatched_at = None  # Do not wait for `dispatch_timeout_s`.
+        return self.reconcile(at, keys)
 
     # Decisions
 
@@ -328,9 +337,17 @@ class LaunchTracker:
         if tracked.dispatched_at is None or at.now >= tracked.dispatched_at + self._dispatch_timeout_s:
             wait_ms = start_in_ms(launch, at.wall, self._ahead_ms)
             tracked.dispatched_at = Monotonic(at.now + wait_ms / 1_000)
-            actions.append(SendLaunch(launch.worker, launch, job.spec, wait_ms))
+            reason = self._pause_reason(launch, job)
+            if reason:
+                actions.append(StopLaunch(launch.worker, *key, launch.attempt, reason, only_if_pending=True))
+            else:
+                actions.append(SendLaunch(launch.worker, launch, job.spec, wait_ms))
         self.timers.set(key, Monotonic(tracked.dispatched_at + self._dispatch_timeout_s))
         return actions
+
+    def _pause_reason(self, launch: Launch, job: CronJob) -> str:
+        """Return why a pause keeps a COMMITTED launch from starting, or "". Retries and manual launches go on."""
+        return pause_reason(self._state.settings, job) if is_unstarted(launch) else ""
 
     def _stop(self, at: Moment, launch: Launch, tracked: TrackedAttempt) -> list[Action]:
         """Send a stop request. Repeat it only while the start is unconfirmed; after that, heartbeats track the run."""
@@ -362,7 +379,8 @@ class LaunchTracker:
             return [build_ack(report, refusal), *self._reconcile_one(at, launch.key)]
         tracked.proposed = report
         if never_starts(launch, report):
-            next_worker = "" if launch.cancel_reason or job.paused else self._next_worker(launch, job)
+            will_be_cancelled = launch.cancel_reason or self._pause_reason(launch, job)
+            next_worker = "" if will_be_cancelled else self._next_worker(launch, job)
             self._slots.take(next_worker)
             return [self._propose(launch, commands.decline(report, next_worker))]
         will_retry = should_retry_result(job.spec, launch, LaunchState(report.message.state))
@@ -390,8 +408,6 @@ class LaunchTracker:
 
     def _assign(self, at: Moment, job: CronJob, launch: Launch) -> list[Action]:
         """Assign a WAITING launch to a worker, keep waiting, or abandon it at its start deadline."""
-        if job.paused and is_unstarted(launch):  # Its worker has given it back since the pause.
-            return [self._propose(launch, commands.cancel(launch, JOB_PAUSED))]
         key, tracked = launch.key, self._attempts[launch.key]
         if at.now < tracked.begin_at:
             self.timers.set(key, tracked.begin_at)
@@ -458,12 +474,10 @@ class LaunchTracker:
         return self._attempts.pop(key, None)
 
 
-def _recall_reason(launch: Launch, at: Moment, *, before: CronJob, after: CronJob) -> str:
+def _recall_reason(launch: Launch, *, before: CronJob, after: CronJob) -> str:
     """Return why a change of its job takes a launch back from its worker, or ""."""
     if launch.state is not LaunchState.COMMITTED or launch.cancel_reason:
         return ""
-    if after.paused and not before.paused:
-        return "" if is_ahead(launch, at.wall) else JOB_PAUSED  # The state machine cancels an early one.
     if before.spec != after.spec:
         return "the job was changed"
     if before.owner != after.owner and launch.worker != after.owner:

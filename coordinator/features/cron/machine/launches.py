@@ -193,8 +193,8 @@ def cancel_unstarted(draft: Draft, job_id: str, reason: str) -> None:
 
 
 def is_unstarted(launch: Launch) -> bool:
-    """Return whether a WAITING launch came from the schedule and has had no attempt, except declined ones."""
-    return launch.attempts_counted == 0 and launch.trigger is LaunchTrigger.SCHEDULE
+    """Return whether a WAITING or COMMITTED launch came from the schedule, and is not a retry. A pause cancels it."""
+    return not launch.earlier_attempts and launch.trigger is LaunchTrigger.SCHEDULE
 
 
 def _cancel_waiting(draft: Draft, launch: Launch, reason: str) -> None:
@@ -339,7 +339,7 @@ def decline_launch(draft: Draft, command: command_pb2.DeclineLaunch) -> None:
         ended = replace(declined, state=LaunchState.CANCELLED, reason=reason, finished_ms=draft.time_ms)
         put_launch(draft, ended)
         draft.record("launch", launch.job_id, f"cancelled at {_format_time(launch.scheduled_at_ms)}: {reason}")
-    elif is_unstarted(declined) and (reason := pause_reason(draft, require_job(draft, launch.job_id))):
+    elif is_unstarted(declined) and (reason := pause_reason(draft.settings, require_job(draft, launch.job_id))):
         _cancel_waiting(draft, declined, reason)
     elif command.next_worker:
         draft.node(command.next_worker)

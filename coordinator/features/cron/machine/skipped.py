@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from coordinator.common.model import WallMs
+from coordinator.common.model import ClusterSettings, WallMs
 from coordinator.core.machine.draft import Draft
 from coordinator.features.cron.model import CronJob, SkippedInterval
 
@@ -30,16 +30,16 @@ At most one is added per second, and recording one takes under a second.
 """
 
 
-def pause_reason(draft: Draft, job: CronJob) -> str:
+def pause_reason(settings: ClusterSettings, job: CronJob) -> str:
     """Return why the job is paused, or "" if it is not."""
     if job.paused:
         return JOB_PAUSED
-    return ALL_PAUSED if draft.settings.is_cron_stopped else ""
+    return ALL_PAUSED if settings.is_cron_stopped else ""
 
 
 def skip_reason(draft: Draft, job: CronJob) -> str:
     """Return the reason to record for undecided times when the job's schedule is replaced."""
-    return pause_reason(draft, job) or EDITED
+    return pause_reason(draft.settings, job) or EDITED
 
 
 def skip_until_now(draft: Draft, job: CronJob, reason: str) -> CronJob:

@@ -17,7 +17,8 @@ Between the commit and the due time:
   if its time is no longer in the schedule.
 - A new leader dispatches it again with the remaining delay. A worker that is shutting down declines it.
 
-In a burst, a launch that is due may still wait on its worker. A change of its job recalls it too (`only_if_pending`).
+In a burst, a launch that is due may still wait on its worker. A pause, or a change of its job, recalls it too
+(`only_if_pending`).
 
 Decisions are batched at the start of each BATCH_WINDOW_MS, so 100 jobs spread over a second need 10 log entries.
 Scheduled times are whole seconds and `COMMIT_AHEAD_MS` plus the window is at most 1 s, so each job has at most one

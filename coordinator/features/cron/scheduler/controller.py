@@ -249,6 +249,7 @@ class CronControl:
         self._state = event.state
         touched: dict[str, None] = dict.fromkeys(self._in_flight.on_state(event.state.index))
         freed = list(touched)
+        paused: list[str] = []
         launch_changes: list[LaunchChanged] = []
         actions: list[Action] = []
         workers_changed = False
@@ -268,13 +269,18 @@ class CronControl:
                         actions += self._launches.recall(at, before, after)
                         if affects_launches(before, after):
                             freed.append(after.id)
+                        if after.paused and not before.paused:
+                            paused.append(after.id)
                 case NodeChanged():
                     workers_changed = True
                 case SettingsChanged():
                     self._enqueue(at, JOBS.of(self._state))
+                    if change.after.is_cron_stopped and not change.before.is_cron_stopped:
+                        paused += JOBS.of(self._state)
                 case _:
                     pass  # Shards and moves.
         actions += self._launches.on_applied(at, event.state, launch_changes)
+        actions += self._launches.recall_paused(at, paused)
         if workers_changed:
             actions += self._launches.reconcile_all(at)
             self._enqueue(at, (id for id, tracked in self._jobs.items() if tracked.starved_ms is not None))

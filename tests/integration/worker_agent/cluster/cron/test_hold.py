@@ -12,7 +12,7 @@ from zlib import crc32
 import psutil
 import pytest
 
-from coordinator.api.v1 import session_pb2
+from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.model import ManualClock, Monotonic
 from tests.integration.worker_agent.cluster.cron.test_launcher import (
     FAILED,
@@ -101,6 +101,31 @@ async def test_a_stopped_launch_never_runs(desk: Desk, tmp_path: Path, only_if_p
     result = await desk.final(order)
     assert (result.state, result.started_unix_ms) == (CANCELLED, 0)
     assert (is_alive(process), has_run(tmp_path)) == (False, False)
+
+
+async def test_a_recall_of_a_dispatch_that_has_not_arrived_is_answered(desk: Desk, tmp_path: Path) -> None:
+    """The leader does not repeat the dispatch of a paused job, so only this report ends the launch."""
+    order = early(tmp_path)
+    recall = stop_of(order)
+    recall.only_if_pending = True
+    await desk.launcher.stop_launch(recall)
+    assert (await desk.final(order)).state == CANCELLED
+    await desk.launcher.launch(order)
+    assert desk.launcher.running == 0
+
+
+async def test_a_recall_of_an_aborted_run_reports_its_loss(desk: Desk, tmp_path: Path) -> None:
+    """A cancellation would tell the leader that it has never started."""
+    order = early(tmp_path, "echo started; sleep 600")
+    await desk.launcher.launch(order)
+    desk.clock.advance(LEAD_S)
+    await printed(desk, order, b"started")
+    desk.launcher.end_lease("the session lease ended")
+    await until_idle(desk.launcher)
+    recall = stop_of(order)
+    recall.only_if_pending = True
+    await desk.launcher.stop_launch(recall)
+    assert [report.state for report in desk.reports[-1:]] == [types_pb2.LAUNCH_STATE_LOST]
 
 
 async def test_a_recall_leaves_a_started_command_alone(desk: Desk, tmp_path: Path) -> None:

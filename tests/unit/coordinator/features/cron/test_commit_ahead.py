@@ -117,18 +117,23 @@ def test_the_most_urgent_job_gets_the_last_slot_though_it_is_committed_later() -
     assert harness.launch(1).state is LaunchState.WAITING
 
 
+def _pause(harness: CronHarness, *, everything: bool) -> str:
+    """Pause the job, or all jobs. Return the reason that its launches are given."""
+    if everything:
+        settings = types_pb2.Settings(replicas=2, cron_paused=True)
+        harness.accept(change_settings=command_pb2.ChangeSettings(settings=settings))
+        return "all jobs were paused"
+    harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=True))
+    return "the job was paused"
+
+
 @pytest.mark.parametrize("everything", [False, True])
 def test_pause_withdraws_launches_that_are_not_yet_due(everything: bool) -> None:
     """The worker is told not to start it; a due launch that may have started is not stopped."""
     harness = leading(overlap=OverlapPolicy.ALLOW)
     harness.advance(1.1)
     assert harness.event_log() == [(1, "COMMITTED"), (2, "COMMITTED")]
-    if everything:
-        settings = types_pb2.Settings(replicas=2, cron_paused=True)
-        harness.accept(change_settings=command_pb2.ChangeSettings(settings=settings))
-    else:
-        harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=True))
-    reason = "all jobs were paused" if everything else "the job was paused"
+    reason = _pause(harness, everything=everything)
     unconditional = [stop for stop in harness.stops if not stop.only_if_pending]
     assert unconditional == [StopLaunch("w1", "tick", harness.launch(2).scheduled_at_ms, 1, reason)]
     harness.report("w1", report_of(harness.launch(2), LaunchState.CANCELLED))
@@ -215,15 +220,33 @@ def test_a_deletion_withdraws_a_due_launch_that_is_still_held() -> None:
     assert harness.stops == [recall]
 
 
-def test_a_pause_cancels_a_due_launch_that_is_still_held() -> None:
+@pytest.mark.parametrize("everything", [False, True])
+def test_a_pause_cancels_a_due_launch_that_is_still_held(everything: bool) -> None:
     """It is not sent to another worker."""
     harness = leading()
     harness.advance(0.6)
-    harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=True))
-    assert harness.stops == [_recall_of(harness, "the job was paused")]
+    reason = _pause(harness, everything=everything)
+    assert harness.stops == [_recall_of(harness, reason)]
     harness.report("w1", report_of(harness.launch(1), LaunchState.CANCELLED))
     harness.advance(1.0)
     assert (harness.event_log(), len(harness.orders)) == ([(1, "CANCELLED")], 1)
+
+
+@pytest.mark.parametrize("everything", [False, True])
+@pytest.mark.parametrize("occasion", ["silence", "new session", "new leader"])
+def test_a_paused_launch_is_recalled_again_instead_of_dispatched_again(occasion: str, everything: bool) -> None:
+    """The worker may have missed the recall, or the dispatch too."""
+    harness = leading()
+    harness.advance(0.6)
+    reason = _pause(harness, everything=everything)
+    harness.stops.clear()
+    if occasion == "silence":
+        harness.advance(5.1)
+    elif occasion == "new session":
+        harness.open_session("w1", session=2)
+    else:
+        harness.lead(commit_ahead_s=AHEAD_S)
+    assert (harness.stops, len(harness.orders)) == ([_recall_of(harness, reason)], 1)
 
 
 def test_a_time_that_has_left_the_schedule_is_cancelled() -> None:
