@@ -6,6 +6,7 @@ heartbeats more slowly than they arrive, its own lease lapses, and the workers g
 
 Such launches are therefore committed in small rounds, and a full round is followed by a rest of the same length. A
 deferred launch is only undecided, so a new leader finds it again. A timely launch that has a slot is never deferred.
+A deferral is a wait for a slot, so it counts towards the start deadline.
 """
 
 from __future__ import annotations

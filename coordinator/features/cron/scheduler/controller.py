@@ -386,6 +386,12 @@ class CronControl:
         if tracked.plan is not None and scheduled_ms > tracked.plan.until_ms:
             tracked.plan = None
         workers = serving_workers(self._state, job)
+        if at.wall > deadline_ms and workers and tracked.deferred_ms == scheduled_ms:
+            # It has waited for a slot all this time. That is no outage, so it is not caught up.
+            if not self._backlog.admit(at.now, job):
+                return None
+            reason = f"no worker could run it: {no_worker_reason(self._state, job)}"
+            return commands.no_launch(job, scheduled_ms, LaunchState.MISSED, reason)
         if at.wall > deadline_ms or tracked.plan is not None:
             if waits_without_deadline(self._state, job):
                 tracked.plan = None
@@ -456,6 +462,7 @@ class CronControl:
 
     def _mark_starved(self, job: CronJob, tracked: TrackedJob, due_ms: WallMs) -> None:
         """Record when and why the job ran out of workers. A worker or job change triggers reconciliation."""
+        tracked.deferred_ms = None  # It now waits for a worker and not for a slot, so `catch_up` applies.
         if tracked.starved_ms is None:
             tracked.starved_ms = due_ms
             tracked.starved_reason = f"no worker could run it: {no_worker_reason(self._state, job)}"

@@ -31,7 +31,10 @@ class TrackedJob:
     starved_reason: str = ""
     """Why no worker was available at `starved_ms`."""
     deferred_ms: WallMs | None = None
-    """The scheduled time that was on time, but had no slot and was deferred. It is not throttled for being late."""
+    """The scheduled time that was on time, but had no slot and was deferred.
+
+    It is not throttled for being late, and is missed at its start deadline.
+    """
     backoff_until: Monotonic | None = None
     reserved_worker: str = ""
     """The worker with a slot reserved for an upcoming launch that cannot be committed early, or empty."""

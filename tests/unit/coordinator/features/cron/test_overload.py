@@ -93,6 +93,41 @@ def test_a_new_leader_finds_the_deferred_launches() -> None:
     assert len(LAUNCHES.of(harness.state)) == 3 * ROUND_LAUNCHES_MAX
 
 
+@pytest.mark.parametrize(
+    ("deadline_s", "slot_after_s", "state"),
+    [(1.5, 2.5, LaunchState.MISSED), (3.0, 3.5, LaunchState.MISSED), (3.0, 2.5, LaunchState.COMMITTED)],
+    ids=["passes while it is deferred", "passes after its commit", "does not pass"],
+)
+def test_a_deferral_counts_towards_the_start_deadline(
+    deadline_s: float, slot_after_s: float, state: LaunchState
+) -> None:
+    """It is a wait for a slot, and not an outage that is caught up."""
+    deferred = every_second(id="deferred", schedule="* * * * *", priority_class=6, start_deadline_s=deadline_s)
+    harness = in_a_burst(ROUND_LAUNCHES_MAX, deferred)
+    commit_round(harness, after_s=1.0)  # The rest ends 2 s after the due time.
+    harness.hold = False
+    assert harness.history("deferred") == []
+    harness.advance(slot_after_s - 1.0)
+    harness.heartbeat("w1", slots_free=1_000)
+    [launch] = harness.history("deferred")
+    assert launch.state is state
+    if state is LaunchState.MISSED:
+        assert launch.reason.endswith("no worker could run it: w1 has no free slot")
+
+
+def test_a_deferred_launch_is_caught_up_after_an_outage_of_its_workers() -> None:
+    deferred = every_second(id="deferred", schedule="* * * * *", priority_class=6, start_deadline_s=3.0)
+    harness = in_a_burst(ROUND_LAUNCHES_MAX, deferred)
+    commit_round(harness, after_s=1.0)
+    harness.hold = False
+    harness.expire("w1")
+    harness.advance(10)
+    harness.add_worker("w1", incarnation="2")
+    harness.heartbeat("w1", slots_free=1_000)
+    harness.advance(1)
+    assert harness.event_log("deferred") == [(60, "COMMITTED")]
+
+
 def test_a_launch_that_waits_for_a_slot_counts_as_overlap() -> None:
     """With `skip`, the backlog holds one launch per job."""
     harness = CronHarness(every_second(), workers=("w1",))
