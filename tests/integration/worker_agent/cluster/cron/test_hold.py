@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
 from zlib import crc32
@@ -37,14 +36,6 @@ import asyncio, pathlib, sys
 from tests.integration.worker_agent.cluster.cron.test_hold import hold_forever
 asyncio.run(hold_forever(pathlib.Path(sys.argv[1])))
 """
-
-
-@pytest.fixture
-async def desk(tmp_path: Path) -> AsyncIterator[Desk]:
-    desk = Desk(tmp_path)
-    await desk.launcher.start()
-    yield desk
-    await desk.launcher.stop(0.1)
 
 
 def early(directory: Path, script: str = "touch ran") -> session_pb2.LaunchDispatch:

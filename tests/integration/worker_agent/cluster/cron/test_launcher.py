@@ -8,7 +8,7 @@ import errno
 import os
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -90,15 +90,6 @@ class Nowhere:
 
     def feed(self, data: bytes) -> None:
         pass
-
-
-@pytest.fixture
-async def desk(tmp_path: Path) -> AsyncIterator[Desk]:
-    """A launcher that runs, and is stopped at the end."""
-    desk = Desk(tmp_path)
-    await desk.launcher.start()
-    yield desk
-    await desk.launcher.stop(0.1)
 
 
 def order_of(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -40,15 +39,6 @@ signal.signal(signal.SIGTERM, lambda *_: os.write(1, b'asked\n'))
 while True: time.sleep(1)
 """
 """Both say a whole line at once: a print is two writes where PYTHONUNBUFFERED is set, and they share the pipe."""
-
-
-@pytest.fixture
-async def desk(tmp_path: Path) -> AsyncIterator[Desk]:
-    """A launcher that runs, and is stopped at the end."""
-    desk = Desk(tmp_path)
-    await desk.launcher.start()
-    yield desk
-    await desk.launcher.stop(0.1)
 
 
 def stop_of(order: session_pb2.LaunchDispatch, reason: str = "by hand") -> session_pb2.LaunchStop:
