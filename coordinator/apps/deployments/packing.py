@@ -30,11 +30,11 @@ _PRIVATE_KEY = re.compile(
 _HEADER_BYTES = 64
 _GZIP_FORMAT = 16 + zlib.MAX_WBITS
 _OWN_FORMATS = {
-    "a backup of a cluster, with its keys": re.compile(rb"(FCBACK|FCMAST|FCFULL|FCBKUP)\0"),
+    "a backup of a cluster, with its keys": re.compile(rb"(FCBACK|FCMAST)\0"),
     "a master's data, with the cluster's keys": re.compile(rb"(FCSNAP|FCJRNL)\0"),
     "an export of a user's data": re.compile(rb'{"type": "user", "format": \d+, "user": '),
 }
-"""How each begins. The zero is the upper byte of a version. FCFULL and FCBKUP are from before the first release."""
+"""How each begins. The zero is the upper byte of a version."""
 _ENCRYPTED = b"age-encryption.org/v1\n"
 
 

@@ -40,7 +40,6 @@ from coordinator.common.model.errors import (
     CorruptData,
     InvalidRequest,
     OutcomeUnknown,
-    UpgradeRequired,
 )
 from coordinator.common.model.keys import is_reserved
 from coordinator.common.runtime.compression import zstd
@@ -51,8 +50,6 @@ from coordinator.features.backups.location import PARTIAL_SUFFIX
 
 _MAGIC = b"FCBACK"
 _PREFIX = _MAGIC + struct.pack(">H", 1)
-_UNRELEASED_MAGICS = (b"FCFULL", b"FCBKUP")
-"""How full and masters-only backups began before the first release."""
 _FRAME = struct.Struct(">IIQ")
 _LENGTH_MASK = 0xFFFF_FFFF
 _ABANDONED = b"\0"
@@ -186,9 +183,8 @@ def read_backup(path: Path, report: Report = ignore_progress, identity_path: Pat
     """Verify every byte of a backup file and index its sections.
 
     Raises:
-        CorruptData: The file is truncated, corrupt or not a backup.
+        CorruptData: The file is truncated, corrupt, of an unknown format or not a backup.
         InvalidRequest: The file cannot be read, or the private keys in `identity_path` do not fit it.
-        UpgradeRequired: The file is from before the first release.
     """
     return _verify(path, encryption.read_identities(identity_path) if identity_path else (), report)
 
@@ -196,8 +192,6 @@ def read_backup(path: Path, report: Report = ignore_progress, identity_path: Pat
 def _verify(path: Path, identities: Sequence[Identity], report: Report) -> BackupFile:
     with _open(path, identities) as file:
         prefix = file.read(len(_PREFIX))
-        if prefix.startswith(_UNRELEASED_MAGICS):
-            raise UpgradeRequired.of_unreleased_data(path)
         if not prefix.startswith(_MAGIC):
             rest = file.read() if prefix.startswith(MASTERS_MAGIC) else b""
             return BackupFile(path, decode_backup(prefix + rest, str(path)), identities)

@@ -102,10 +102,7 @@ class Refused(DefiniteError):
         return self.STATUS_BY_REASON[self.reason]
 
 
-OTHER_VERSION_ADVICE = (
-    "check that it is the right daemon and release. Only if it runs code from before 0.1.0, let waiting tasks finish "
-    "and export the users with that code"
-)
+OTHER_VERSION_ADVICE = "check that it is the right daemon and release"
 """What to do about a daemon that does not speak this code's protocol."""
 
 
@@ -366,15 +363,6 @@ class ErasureIncomplete(CoordinatorError):
 
 class UpgradeRequired(CoordinatorError):
     """The data was written by another release, in a format that this one does not support."""
-
-    @classmethod
-    def of_unreleased_data(cls, path: object) -> UpgradeRequired:
-        """Return the error for a data directory or a backup from before the first release."""
-        return cls(
-            f"{path} was written before release 0.1.0, in a format that this release cannot read. Nothing was changed. "
-            "With the code that wrote it, run its cluster, let the waiting tasks finish, and export the users. Then "
-            "start this release on new directories, and import them. Use the scripts in tools/docs/operate/old-data.md"
-        )
 
 
 class MasterRemoved(CoordinatorError):

@@ -1,8 +1,8 @@
 """Refuse a data directory that this release could misread. All functions block on disk I/O.
 
 A daemon's directory has a file with the number of its format, which is written before any data. So data without that
-file is from before release 0.1.0. Check a directory before anything is written there, even a lock: the code that wrote
-it must still find it as it was.
+file has an unknown format. Check a directory before anything is written there, even a lock: the release that wrote it
+must still find it as it was.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ _DATA_PATTERNS = (
     "cluster-keys.bin",
     "deployment.bin",
 )
-"""What masters and workers wrote before the format was recorded. Other files, such as certificates, are no data."""
+"""The data of masters and workers. A new directory may already have other files, such as certificates."""
 
 
 def check_format(directory: Path) -> None:
     """Check that a daemon's directory is new, or has this release's format. Changes nothing.
 
     Raises:
-        UpgradeRequired: It is from before the first release, or from a later release.
-        CorruptData: The format file has no valid number.
+        UpgradeRequired: It is from a later release.
+        CorruptData: It has data but no format file, or that file has no valid number.
         OSError: The format file cannot be read.
     """
     # In this order, because a daemon that is starting writes the format first.
@@ -43,7 +43,10 @@ def check_format(directory: Path) -> None:
     content = read_if_exists(path)
     if content is None:
         if has_data:
-            raise UpgradeRequired.of_unreleased_data(directory)
+            raise CorruptData(
+                f"{directory} has data of an unknown format, because {path} is missing; "
+                "restore that file if it was lost, or use an empty directory"
+            )
         return
     text = content.strip()
     found = int(text) if text.isdigit() else 0

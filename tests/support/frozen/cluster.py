@@ -14,7 +14,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -25,8 +24,6 @@ from tests.support.servers.scripted_model import ScriptedModel
 from tools.dev.environment import ROOT
 
 FROZEN = ROOT / "tests/data/frozen"
-UNRELEASED = FROZEN / "unreleased"
-"""Data from before the first release. Only its exports are still read."""
 PHOTO = b"pixels" * 1_000
 WRITTEN_AT = datetime(2025, 1, 1, 8, tzinfo=UTC)
 
@@ -50,32 +47,26 @@ def extract_data(frozen: Path, directory: Path) -> None:
         archive.extractall(directory)
 
 
-def _configure(config: ClusterConfig, module: str) -> ClusterConfig:
+def _configure(config: ClusterConfig) -> ClusterConfig:
     return replace(
         config,
         placement=replace(config.placement, shards=2, replicas=1),
         tasks=replace(config.tasks, hash_seed=1),
-        workers=tuple(replace(worker, app=f"{module}:app") for worker in config.workers),
+        workers=tuple(replace(worker, app="shop:app") for worker in config.workers),
     )
 
 
 @contextmanager
-def shop_cluster(
-    directory: Path, model: ScriptedModel, *, release: str, now: datetime, module: str = "shop"
-) -> Iterator[Cluster]:
-    """Configure a master and a worker whose clocks run on from `now`, without starting them.
-
-    `module` names the file of this directory that has the app.
-    """
+def shop_cluster(directory: Path, model: ScriptedModel, *, release: str, now: datetime) -> Iterator[Cluster]:
+    """Configure a master and a worker whose clocks run on from `now`, without starting them."""
     real_time_ns = time.time_ns
     offset_ns = int(now.timestamp()) * 10**9 - real_time_ns()
     key = f"public test key: {release}".ljust(32).encode()
     modules = directory / "modules"
     modules.mkdir()
     (modules / "sitecustomize.py").write_text(_SITECUSTOMIZE.format(offset_ns=offset_ns, key=key))
-    shutil.copy(Path(__file__).with_name(f"{module}.py"), modules)
-    change = partial(_configure, module=module)
-    with pytest.MonkeyPatch.context() as patch, Cluster(directory, masters=1, workers=1, change=change) as cluster:
+    shutil.copy(Path(__file__).with_name("shop.py"), modules)
+    with pytest.MonkeyPatch.context() as patch, Cluster(directory, masters=1, workers=1, change=_configure) as cluster:
         patch.setattr(time, "time_ns", lambda: real_time_ns() + offset_ns)
         patch.setenv("PYTHONPATH", str(modules), prepend=os.pathsep)
         patch.setenv("SHOP_RELEASE", release)

@@ -59,15 +59,3 @@ async def read_motto(ctx: Context) -> bool:
         return await ctx.secrets.get("motto") == "not a secret"
 
     return await ctx.step("read", is_intact)
-
-
-@app.task(serial=True)
-async def note(ctx: Context, text: str) -> str:
-    async with ctx.workspace() as workspace:
-        await workspace.write("notes.md", text + "\n", append=True)
-        return (await workspace.read("notes.md")).decode()
-
-
-@app.task
-async def announce(ctx: Context) -> None:
-    await ctx.threads.get("news").say("**Sale**", is_notice=True, is_markdown=True)

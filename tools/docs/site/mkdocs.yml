@@ -136,7 +136,6 @@ nav:
           - operate/alerts.md
           - operate/quotas.md
           - operate/users.md
-          - operate/old-data.md
           - operate/recovery.md
       - Scale:
           - scale/autoscaling.md

@@ -29,7 +29,6 @@ from coordinator.common.model.errors import (
     QuotaExceeded,
     VersionConflict,
 )
-from coordinator.common.runtime.grpc import unreleased
 from coordinator.common.runtime.grpc.handlers import Context, Continuation, HandlerCache, method_name
 from coordinator.common.runtime.grpc.requests import reject_malformed
 
@@ -114,13 +113,7 @@ class ErrorInterceptor(aio.ServerInterceptor):
             handler = await continuation(details)
             return reject_malformed(handler, method_name(details)) if handler is not None else None
 
-        handler = await self._wrapped.get(checked_handler, handler_call_details, self._single, self._streaming)
-        if handler is not None:
-            return handler
-        method = method_name(handler_call_details)
-        if method.startswith(unreleased.METHOD_PREFIX):
-            return unreleased.refusal(method, abort)
-        return None
+        return await self._wrapped.get(checked_handler, handler_call_details, self._single, self._streaming)
 
     def _single(self, method: str, function: Any) -> Any:
         async def call(request: Any, context: Context) -> Any:

@@ -13,7 +13,6 @@ import grpc
 import pytest
 from grpc import aio
 
-from coordinator.api.v1 import session_pb2
 from coordinator.common.model import errors
 from coordinator.common.model.errors import CoordinatorError, NotLeader, RefusalReason, Refused
 from coordinator.common.rpc.channels import MESSAGE_BYTES_MAX, channel_options, server_options
@@ -234,24 +233,3 @@ async def test_a_long_message_is_shortened() -> None:
     assert isinstance(error, errors.InvalidRequest)
     assert str(error).startswith("job é is invalid; ")
     assert str(error).endswith(" more bytes)")
-
-
-async def test_a_client_from_before_the_first_release_is_told_what_to_do() -> None:
-    """Its field numbers differ, so its request must reach no handler."""
-    async with faulty_server(RuntimeError("a handler ran")) as (channel, ended):
-        with pytest.raises(aio.AioRpcError) as caught:
-            await _call(channel.unary_unary("/coordinator.api.v1.TaskService/SubmitTasks"))
-    refusal = error_of(caught.value, "there")
-    assert isinstance(refusal, errors.InvalidRequest)
-    assert "let waiting tasks finish and export the users" in str(refusal)
-    assert ended == []
-
-
-async def test_a_worker_from_before_the_first_release_is_dismissed_for_good() -> None:
-    """It gets a final farewell, in the field that it reads, and so exits instead of reconnecting."""
-    async with faulty_server(RuntimeError("a handler ran")) as (channel, _):
-        session = _open(channel.stream_stream("/coordinator.api.v1.SessionService/Open"))
-        response = session_pb2.OpenResponse.FromString(await session.read())
-    assert response.farewell.final
-    assert "let waiting tasks finish and export the users" in response.farewell.reason
-    assert session_pb2.OpenResponse.FAREWELL_FIELD_NUMBER == 7
