@@ -101,7 +101,7 @@ class Tour:
         self._tell(f"The pool is back at {len(fixed)} instances after {took_s:.0f} s.")
 
     def _slow_worker(self) -> None:
-        self._begin("3. A slow worker loses traffic", page="balancing")
+        self._begin("3. A slow worker loses traffic", page="workers")
         self._users.slow_worker_pid = self._cluster.process(SLOW_WORKER).process_id
         self._tell(f"{SLOW_WORKER} now takes ten times as long to begin a reply. It still passes its health checks.")
         took_s = self._watch("the slow worker is avoided", lambda: self._traffic().get(SLOW_WORKER, 0) < 0.1)

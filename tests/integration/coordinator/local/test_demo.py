@@ -8,7 +8,9 @@ import psutil
 import pytest
 import requests
 
+from coordinator.client import connect
 from tests.integration.coordinator.local.test_quickstart import Running
+from tests.support.dashboard import Visitor
 from tests.support.samples import block
 from tests.support.waiting import WAIT_S
 
@@ -32,6 +34,13 @@ def test_the_demo_plays_every_scene(tmp_path: Path, consul_binary: Path, monkeyp
             assert expected in said
         for link in re.findall(r"http://[^\s)]+", said):
             assert requests.get(link, timeout=WAIT_S).status_code in (200, 401), link
+        # Before sign-in, even a page that does not exist answers 401.
+        with connect(config=demo.directory / "cluster.toml") as client:
+            secret = client.tokens.create("visitor", role="operator")
+        scenes = re.findall(r"\((http://[^/]+)(/\w*)\)", said)
+        assert len(scenes) == 6
+        for url, path in scenes:
+            assert Visitor(url).sign_in(secret).get(path).status_code == 200, path
     finally:
         assert demo.end() == 0
     _, alive = psutil.wait_procs(processes, timeout=WAIT_S)
