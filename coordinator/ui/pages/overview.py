@@ -1,4 +1,4 @@
-"""The overview: health, capacity, service levels, recent decisions and the current release."""
+"""The overview: health, the masters, capacity, service levels, recent decisions and the current release."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tokens and money by day, model, task and user: a part of the Users page."""
+"""Tokens and money by day, model and task: a part of the Users page."""
 
 from __future__ import annotations
 
@@ -16,21 +16,26 @@ from coordinator.ui.routing import Context, View, gather
 PERIOD_MONTHS = {"month": 1, "quarter": 3, "year": 12}
 """The length in calendar months of each selectable period. The usage ledger has per-user sums for whole months."""
 COLORS = ("--accent", "--good", "--warn", "--muted")
-USERS_REFRESH_S = 60.0
+TITLES = ["Calls", "Input tokens", "Cached input", "Output tokens", "Cost"]
+"""The titles of the cells that `numbers` returns."""
+
+
+def chosen_days(view: View) -> tuple[str, str]:
+    """Return the first and the last day of the chosen period, as YYYY-MM-DD. An empty last day means today."""
+    today = _today(view)
+    year, month = divmod(12 * today.year + today.month - PERIOD_MONTHS.get(view.text("period"), 1), 12)
+    since = view.text("since") or date(year, month + 1, 1).isoformat()
+    return since, view.text("until")
 
 
 async def read_usage(view: View, user: str) -> Context:
     """Return the variables of usage.html, for one user or, with "", for all."""
-    today = datetime.fromtimestamp(view.now_ms / 1_000, UTC).date()
-    year, month = divmod(12 * today.year + today.month - PERIOD_MONTHS.get(view.text("period"), 1), 12)
-    since, until = view.text("since") or date(year, month + 1, 1).isoformat(), view.text("until")
+    since, until = chosen_days(view)
     history, query = view.cluster.quotas.history, {"since": since, "until": until, "user": user}
     context = await gather(
         days=view.read(history, ("day", "model"), interval_s=SLOW_REFRESH_S, **query),
         by_task=view.read(history, "task", interval_s=SLOW_REFRESH_S, **query),
     )
-    if not user:
-        context["by_user"] = await view.read(history, "user", interval_s=USERS_REFRESH_S, **query)
     by_model = defaultdict(list)
     for each in context["days"] or ():
         by_model[each.model].append(each)
@@ -38,12 +43,16 @@ async def read_usage(view: View, user: str) -> Context:
     models.sort(key=lambda each: (-(each.cost_usd or 0), -each.input_tokens - each.output_tokens))
     context |= {"since": since, "periods": PERIOD_MONTHS, "models": models, "total": UsageTotal.of(models)}
     if models:
-        period = _charted_days(since, until, today)
+        period = _charted_days(since, until, _today(view))
         priced = [each.model for each in models if each.cost_usd]
         context["cost_figure"] = priced and _daily_figure(context["days"], priced, *period, is_cost=True)
         with_tokens = [each.model for each in models if each.input_tokens or each.output_tokens]
         context["token_figure"] = _daily_figure(context["days"], with_tokens, *period, is_cost=False)
-    return context | {"numbers": numbers, "notes": notes}
+    return context | {"numbers": numbers, "notes": notes, "titles": TITLES}
+
+
+def _today(view: View) -> date:
+    return datetime.fromtimestamp(view.now_ms / 1_000, UTC).date()
 
 
 def _charted_days(since: str, until: str, today: date) -> tuple[date, date]:

@@ -13,9 +13,11 @@ from coordinator.common.model.errors import InvalidRequest, TaskNotFound
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
 from coordinator.common.model.logs import LOG_MARKER
 from coordinator.features.blobs.reference import parse_reference
+from coordinator.features.quotas.cli.commands import TOP_COUNTERS
+from coordinator.features.quotas.model import RANKED, check_choice
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.pages.quotas import read_quotas
-from coordinator.ui.pages.usage import read_usage
+from coordinator.ui.pages.usage import chosen_days, read_usage
 from coordinator.ui.routing import Context, PageRoute, View, gather
 
 KEYS_READ = 15
@@ -25,6 +27,10 @@ THREADS_READ = 10
 PREVIEW_BYTES = 200
 ENTRY_BYTES_MAX = 2_000
 VALUE_BYTES_MAX = 50_000
+RANKINGS = (*RANKED, "spending")
+"""The tabs of the table of users: today's use of each resource, and the spending in the chosen period."""
+SPENDING_REFRESH_S = 60.0
+"""It is long because this ranking reads a sum for every user."""
 
 
 class Preview(NamedTuple):
@@ -90,16 +96,27 @@ async def _errors(cluster: AsyncClusterClient, task_ids: tuple[str, ...]) -> dic
 
 async def _users(view: View) -> Context:
     user = view.text("id")
-    readers = [read_usage, read_quotas]
     if user:
         check_key(user, "user")
         if user.startswith(SYSTEM_PREFIX):
             raise InvalidRequest(f"user {user[:40]!r} starts with a reserved prefix; use another name")
-        readers.append(_read_user)
+    first_cards = _read_user(view, user) if user else _read_top_users(view)
     context: Context = {"user": user}
-    for part in await asyncio.gather(*(read(view, user) for read in readers)):
+    for part in await asyncio.gather(first_cards, read_usage(view, user), read_quotas(view, user)):
         context |= part
     return context
+
+
+async def _read_top_users(view: View) -> Context:
+    quotas = view.cluster.quotas
+    by = view.text("by") or "tokens"
+    check_choice("ranking", by, RANKINGS)
+    context: Context = {"by": by, "rankings": RANKINGS, "counters": TOP_COUNTERS}
+    if by == "spending":
+        since, until = chosen_days(view)
+        totals = await view.read(quotas.history, "user", since=since, until=until, interval_s=SPENDING_REFRESH_S)
+        return context | {"top": totals}
+    return context | {"top": await view.read(quotas.top, by=by)}
 
 
 async def _read_user(view: View, user: str) -> Context:

@@ -189,7 +189,16 @@ async def test_dead_letter_timeline_redrive_and_quota(page: Page, client: Cluste
     await click(page, "Redrive")
     await expect(card(page, "Summary")).to_contain_text("succeeded")
     await click(page, "Users")
-    await click(card(page, "Top users today"), MARKUP)
+    user_links = page.get_by_role("link", name=MARKUP, exact=True)
+    await expect(card(page, "By task")).to_contain_text("fail_once")
+    await expect(user_links).to_have_count(1)
+    await click(card(page, "Top users"), "spending")
+    await click(card(page, "Spending"), "year")
+    await expect(page).to_have_url(re.compile("period=year"))
+    await expect(card(page, "Top users")).to_contain_text("Input tokens")
+    await expect(user_links).to_have_count(1)
+    assert await serious_faults(page) == []
+    await user_links.click()
     await expect(card(page, "Latest tasks")).to_contain_text("fail_once")
     await expect(row(page, f"Limits of user {MARKUP}", "tokens per day")).to_contain_text("100")
 
@@ -300,6 +309,14 @@ async def test_the_header_is_one_line_on_a_laptop(page: Page) -> None:
     assert sections is not None
     assert button is not None
     assert button["y"] < sections["y"] + sections["height"]
+
+
+async def test_the_masters_are_seen_without_scrolling(page: Page, cluster: LocalCluster) -> None:
+    """On a laptop, the overview's first screen has every master."""
+    await page.set_viewport_size({"width": 1280, "height": 720})
+    await click(page, "Overview")
+    for master_id in cluster.master_ids:
+        await expect(master_row(page, master_id)).to_be_in_viewport(ratio=1)
 
 
 async def test_locate_drain_and_kill_a_worker(page: Page, cluster: LocalCluster, client: ClusterClient) -> None:

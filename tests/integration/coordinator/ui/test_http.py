@@ -142,6 +142,8 @@ def test_empty_pages_and_bad_input_are_explained(url: str, secret: str) -> None:
         "/users?id=nobody": "No state is stored",
         "/users?id=" + "x" * 600: "512",
         "/users?id=ann&since=soon": "invalid",
+        "/users?by=spending&since=soon": "invalid",
+        "/users?by=height": "spending",
         "/users/threads?id=nobody": "no threads",
         "/users/threads?id=nobody&thread=a": "not found",
         "/users/threads?id=nobody&thread=a/b": "invalid thread id",
@@ -163,7 +165,7 @@ def test_pages_open_on_what_matters_and_hide_what_is_unused(url: str, secret: st
 
     assert cards("/tasks")[0] == "Latest tasks"
     assert cards("/users?id=noa")[:4] == ["Threads", "Latest tasks", "State", "Spending"]
-    assert {"Top users today", "Spending", "Rules"} <= set(cards("/users"))
+    assert {"Top users", "Spending", "Rules"} <= set(cards("/users"))
     for unused in ("/cron", "/residents"):
         assert f'href="{unused}"' not in visitor.get("/tasks").text
         assert f'href="{unused}" aria-current' in visitor.get(unused).text

@@ -83,7 +83,7 @@ def test_the_cached_share_is_shown(cluster: LocalCluster) -> None:
     with running_dashboard(cluster) as address:
         visitor = Visitor(f"http://{address}").sign_in(client.tokens.create("operator", role="operator"))
         assert re.search(rf"(?s)Cached input.{{0,80}}{percent(share)}", visitor.get(f"/tasks/{task.id}").text)
-        assert percent(share / 2) in visitor.get("/users").text
+        assert percent(share / 2) in visitor.get("/users?by=spending").text
 
 
 @pytest.mark.parametrize("through", ["ctx.llm", "openai", "proxy"])
