@@ -1,6 +1,6 @@
 """Rate metrics against capacity thresholds, and size a cluster with a fixed users-per-instance formula. Pure.
 
-The formula and the growth projection come from the project's original specification, and use no measurements.
+The formula and the growth projection are rules of thumb, and use no measurements.
 """
 
 from __future__ import annotations

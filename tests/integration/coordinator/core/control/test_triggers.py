@@ -23,7 +23,7 @@ from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 
 USERS_MAX = 1_200
-"""The limit in the specification, which is also the default."""
+"""The default limit."""
 BATCH = 400
 
 

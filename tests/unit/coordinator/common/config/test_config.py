@@ -105,7 +105,7 @@ def test_http_listens_on_loopback_by_default() -> None:
 
 
 def test_example_has_the_documented_masters_and_loops() -> None:
-    """The example file has three masters on the documented ports and the fifteen loops of the specification."""
+    """The example file has three masters on the documented ports and the fifteen loops."""
     config = load(EXAMPLE)
     assert [master.grpc_address for master in config.masters] == [f"127.0.0.1:{port}" for port in (7101, 7102, 7103)]
     assert [master.peer_address for master in config.masters] == [f"127.0.0.1:{port}" for port in (7151, 7152, 7153)]

@@ -154,7 +154,7 @@ class TestSplits:
             scene.settle(scene.advance(2))
 
     @pytest.mark.parametrize("users", [1_200, 1_201])
-    def test_default_limit_matches_the_specification(self, users: int) -> None:
+    def test_the_default_limit_is_1200_users(self, users: int) -> None:
         """By default, a shard with 1,200 users stays whole and one with 1,201 is split."""
         scene = Scene(PlacementSettings(shards=2))
         proposals = only(scene.users(s1=users), Propose)
@@ -318,7 +318,7 @@ class TestMemoryPressure:
         assert self.wait(scene, SUSTAINED_S * 3) == []
 
     @pytest.mark.parametrize("percent", [80.0, 80.5])
-    def test_default_limit_matches_the_specification(self, percent: float) -> None:
+    def test_the_default_limit_is_80_percent(self, percent: float) -> None:
         """By default, a worker may use 80 % of its memory and gives a shard away above that."""
         scene = Scene(PlacementSettings())
         scene.relieve()

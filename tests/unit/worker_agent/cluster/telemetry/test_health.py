@@ -40,7 +40,7 @@ VIEW = WorkerStatus(
 )
 
 
-def test_the_health_document_has_the_form_of_the_specification() -> None:
+def test_the_health_document_has_the_required_fields() -> None:
     """The health document has every field, with the worker's own CPU, memory and services."""
     assert health_document(VIEW, WallMs(1_705_314_600_999)) == (
         200,
