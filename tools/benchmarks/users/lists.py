@@ -16,7 +16,7 @@ from coordinator.ui.security import SESSION_HEADER
 from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.users.fleet import Fleet
 
-PAGES = ("/tasks", "/", "/workers", "/users")
+PAGES = ("/tasks", "/", "/workers", "/users", "/users?by=spending")
 
 
 async def time_lists(emit: Emit, fleet: Fleet, params: Params) -> None:
