@@ -14,15 +14,9 @@ from coordinator.apps.threads.model import ATTACHMENT_BYTES_MAX
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.blobs.transfer import download_value, load_value, upload
-from worker_agent.common.conversation.history import (
-    EMPTY,
-    TEXT_FILE_CHARS_MAX,
-    Turn,
-    files_start,
-    is_text_file,
-    quote_notice,
-    repair_calls,
-)
+from worker_agent.common.conversation.history import EMPTY, Turn, files_start, quote_notice
+from worker_agent.common.conversation.sizes import TEXT_FILE_CHARS_MAX, is_text_file
+from worker_agent.common.conversation.valid_calls import repair_calls
 from worker_agent.common.protocol.requests import Runtime
 from worker_agent.runtime.history import ThreadHistory
 from worker_agent.runtime.llm.conversion import Conversions, Outcome, decode_unicode

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.invisible import reveal_in_json
-from worker_agent.common.conversation.history import UNANSWERED
+from worker_agent.common.conversation.tool_results import UNANSWERED
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, TurnLog
 from worker_agent.integrations.common.steps import draw_token, idle
 from worker_agent.integrations.common.transcript import ToolCallTracker

@@ -30,7 +30,7 @@ from uuid import uuid4
 from weakref import WeakKeyDictionary
 
 from coordinator.common.model.logs import POSITION_MAX
-from worker_agent.common.conversation.history import OUTCOME_UNKNOWN as OUTCOME_UNKNOWN
+from worker_agent.common.conversation.tool_results import OUTCOME_UNKNOWN as OUTCOME_UNKNOWN
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.runtime.llm.dialect import Dialect

@@ -10,7 +10,9 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Generic
 
-from worker_agent.common.conversation.history import OUTCOME_UNKNOWN, Turn, is_unasked, repair_calls
+from worker_agent.common.conversation.history import Turn, is_unasked
+from worker_agent.common.conversation.tool_results import OUTCOME_UNKNOWN
+from worker_agent.common.conversation.valid_calls import repair_calls
 from worker_agent.runtime.attachments import file_label, positions_with_content, text_message
 from worker_agent.runtime.history import ThreadHistory
 from worker_agent.runtime.llm.dialect import CHAT, Dialect, Json, M

@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage, HumanMessage, ToolMessage
 
 from coordinator.common.model.errors import InvalidRequest
-from worker_agent.common.conversation.history import valid_arguments, valid_tool_name
+from worker_agent.common.conversation.valid_calls import valid_arguments, valid_tool_name
 from worker_agent.common.model_errors import ModelError
 from worker_agent.integrations.langgraph.conversation import DIALECT
 from worker_agent.integrations.langgraph.inputs import TURN_KEY

@@ -14,7 +14,7 @@ from pydantic_ai.toolsets import AbstractToolset, CombinedToolset, DynamicToolse
 from pydantic_core import SchemaValidator, core_schema
 
 from coordinator.common.model.extras import requires_extra
-from worker_agent.common.conversation.history import TOOL_NAME_CHARS_MAX, valid_tool_name
+from worker_agent.common.conversation.valid_calls import TOOL_NAME_CHARS_MAX, valid_tool_name
 from worker_agent.connections import Connection
 from worker_agent.errors import NotConnected, Outage, PermanentError
 from worker_agent.sdk.connections import UserConnection

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from cachetools import TTLCache
 
 from coordinator.common.model.extras import install_advice
-from worker_agent.common.conversation.history import TEXT_FILE_CHARS_MAX
+from worker_agent.common.conversation.sizes import TEXT_FILE_CHARS_MAX
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.parsing.process import Output, in_turn, run_program
 

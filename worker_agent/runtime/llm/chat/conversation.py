@@ -33,7 +33,9 @@ from pydantic_core import to_jsonable_python
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.providers import OPENAI
-from worker_agent.common.conversation.history import EMPTY, OUTCOME_UNKNOWN, portable_call_id, valid_tool_name
+from worker_agent.common.conversation.history import EMPTY
+from worker_agent.common.conversation.tool_results import OUTCOME_UNKNOWN
+from worker_agent.common.conversation.valid_calls import portable_call_id, valid_tool_name
 from worker_agent.runtime.llm.accounts import ModelName
 from worker_agent.runtime.llm.chat.private_parts import PrivateParts
 from worker_agent.runtime.llm.library.reported import call_as_dict

@@ -16,7 +16,7 @@ from pydantic import BaseModel, Field
 from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ToolCall
 from coordinator.apps.threads.drafts import Addition, Drafts
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
-from worker_agent.common.conversation.history import OUTCOME_UNKNOWN
+from worker_agent.common.conversation.tool_results import OUTCOME_UNKNOWN
 from worker_agent.tasks.gateway.bodies import FileSource
 from worker_agent.tasks.gateway.front_ends import pages
 from worker_agent.tasks.gateway.front_ends.intents import Action, Copy, Message

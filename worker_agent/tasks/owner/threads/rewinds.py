@@ -15,7 +15,7 @@ from coordinator.api.v1.thread_pb2 import RewindsRow, ThreadEvent, ThreadRewind,
 from coordinator.apps.threads import model
 from coordinator.apps.threads.spans import Coverage, index_entry
 from coordinator.common.model.errors import QueueFull, RefusalReason, Refused
-from worker_agent.common.conversation.history import tools_that_ran, unapproved_tools
+from worker_agent.common.conversation.approvals import tools_that_ran, unapproved_tools
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.threads import rows, summaries

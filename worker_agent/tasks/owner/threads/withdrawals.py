@@ -16,7 +16,7 @@ from collections.abc import Callable
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, TurnRow
 from coordinator.apps.threads.spans import Coverage
-from worker_agent.common.conversation.history import QUESTION_CHARS_MAX, held_results
+from worker_agent.common.conversation.tool_results import QUESTION_CHARS_MAX, held_results
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.threads import rows

@@ -19,7 +19,7 @@ from coordinator.common.model.errors import InvalidRequest
 from tests.integration.worker_agent.sdk.integrations.test_langgraph import answer_all, build
 from tests.integration.worker_agent.sdk.integrations.test_langgraph_declared_questions import calls_tool
 from worker_agent import App, Context, Outage, PermanentError, TaskFailed, Throttled, UserFacingError
-from worker_agent.common.conversation.history import OUTCOME_UNKNOWN
+from worker_agent.common.conversation.tool_results import OUTCOME_UNKNOWN
 from worker_agent.integrations.common.approvals import DENIED
 from worker_agent.integrations.langgraph import durable
 from worker_agent.integrations.openai_agents import run, step_options

@@ -19,7 +19,7 @@ from tests.integration.worker_agent.sdk.integrations.test_langgraph_declared_que
 from tests.integration.worker_agent.sdk.integrations.test_langgraph_typed_questions import say
 from tests.integration.worker_agent.sdk.integrations.test_langgraph_typed_questions import serve as serve_chat
 from worker_agent import App, OutcomeUnknown, Step, TaskFailed, Throttled, current_context
-from worker_agent.common.conversation.history import OUTCOME_UNKNOWN
+from worker_agent.common.conversation.tool_results import OUTCOME_UNKNOWN
 from worker_agent.integrations.langgraph import durable
 from worker_agent.sdk.adapter import block_on
 from worker_agent.testing import AppTester, ModelReply, StandInModel, ToolCall

@@ -23,7 +23,8 @@ from tests.support.pdf import pdf_with_text
 from tests.support.waiting import eventually
 from worker_agent import Context, PermanentError, current_context
 from worker_agent.common.conversation.budget import text_tokens
-from worker_agent.common.conversation.history import NOT_BEGUN, STOPPED, SUMMARY_OPENING, UNANSWERED
+from worker_agent.common.conversation.history import STOPPED, SUMMARY_OPENING
+from worker_agent.common.conversation.tool_results import NOT_BEGUN, UNANSWERED
 from worker_agent.integrations.common.approvals import DENIED
 from worker_agent.integrations.openai_agents import StateSession, repeatable, run
 from worker_agent.integrations.pydantic_ai import Durability

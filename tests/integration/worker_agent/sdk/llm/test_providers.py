@@ -15,7 +15,7 @@ from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent import App, Context, ModelError, Outage, Reply, Step, UserFacingError
-from worker_agent.common.conversation.history import OUTCOME_UNKNOWN
+from worker_agent.common.conversation.tool_results import OUTCOME_UNKNOWN
 from worker_agent.common.model_errors import ModelRefusal
 from worker_agent.examples.models import ANTHROPIC_MODEL, GOOGLE_MODEL, OPENAI_MODEL
 from worker_agent.testing import AppTester, HttpError, ModelReply, StandInModel, ToolCall

@@ -1,14 +1,11 @@
-"""What a model reads of a call whose turn was stopped right after the user's answer."""
+"""What a model reads of a call whose turn was stopped."""
 
 import pytest
 
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ToolCall
-from worker_agent.common.conversation.history import (
-    OUTCOME_UNKNOWN,
-    UNANSWERED,
-    turns_of,
-    unapproved_tools,
-)
+from worker_agent.common.conversation.approvals import unapproved_tools
+from worker_agent.common.conversation.history import turns_of
+from worker_agent.common.conversation.tool_results import OUTCOME_UNKNOWN, UNANSWERED
 
 CALL = ToolCall(id="c", name="pay")
 OTHER_CALL = ToolCall(id="d", name="book")
@@ -32,6 +29,19 @@ def stopped_turn(subject: ThreadEvent, answers: list[str], *later: ThreadEvent) 
 def last_result(events: list[ThreadEvent]) -> str:
     [turn] = turns_of(events, [], [])
     return turn.events[-1].text
+
+
+def test_the_example_in_the_docstring() -> None:
+    events = [
+        ThreadEvent(type="user", position=1, turn="A", turn_position=1, text="Pay Bob"),
+        ThreadEvent(type="assistant", position=2, turn="A", turn_position=1, tool_calls=[CALL]),
+        ThreadEvent(type="user", position=3, turn="B", turn_position=3, text="Is it done?"),
+        ThreadEvent(type="end", position=4, turn="A", turn_position=1, state="cancelled"),
+    ]
+    stopped, own = turns_of(events, own_turns=["B"], left_out=[])
+    assert (stopped.position, stopped.state, stopped.unknown_calls) == (1, "cancelled", {CALL.id})
+    assert [each.text for each in stopped.events] == ["Pay Bob", "", OUTCOME_UNKNOWN]
+    assert (own.position, own.is_own, own.events) == (3, True, [events[2]])
 
 
 @pytest.mark.parametrize("subject", [ThreadEvent(tool_calls=[CALL]), *OWN_QUESTIONS])
