@@ -17,7 +17,7 @@ Role: TypeAlias = Literal["effect", "model", "read", "time", "bookkeeping", "wor
 "work" is the note of a framework's finished node or tool call. A replay treats it as "bookkeeping", but people see it.
 """
 
-_compact_json = json.JSONEncoder(separators=(",", ":")).encode
+compact_json = json.JSONEncoder(separators=(",", ":")).encode
 
 
 class FileChanges(msgspec.Struct, frozen=True):
@@ -72,7 +72,7 @@ class EntryDetails(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     def to_json(self) -> str:
         """Encode the details as ASCII, without the fields that have their defaults."""
         # msgspec's own encoder refuses a lone surrogate, which the name of a keyword argument may contain.
-        return _compact_json(msgspec.to_builtins(self))
+        return compact_json(msgspec.to_builtins(self))
 
     @classmethod
     def from_json(cls, text: str) -> Self:

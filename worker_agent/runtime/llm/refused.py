@@ -14,8 +14,8 @@ from typing import Any
 
 from cachetools import LRUCache
 
+from coordinator.features.tasks.entry_details import compact_json
 from worker_agent.common.protocol.settings import SdkSettings
-from worker_agent.runtime.replay.entries.records import compact_json
 
 ENTRIES_MAX = 10_000
 

@@ -16,6 +16,7 @@ import asyncio
 import itertools
 from collections.abc import Callable
 
+from coordinator.features.tasks.entry_details import compact_json
 from worker_agent.common.protocol.requests import Changes, Runtime
 from worker_agent.errors import NonDeterministic
 from worker_agent.runtime.invoke import current_caller, to_end
@@ -23,7 +24,7 @@ from worker_agent.runtime.replay.conflicts import Conflicts, describe_key, stale
 from worker_agent.runtime.replay.entries.files import StepFiles
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.replay.entries.outlines import OutlineChecker, outline
-from worker_agent.runtime.replay.entries.records import EARLY_COMMIT, CallRecord, compact_json
+from worker_agent.runtime.replay.entries.records import EARLY_COMMIT, CallRecord
 from worker_agent.runtime.replay.fatal import Fatal
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.order import Order, settle

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from dataclasses import asdict
 
 import pytest
 
 from coordinator.features.tasks.entry_details import EntryDetails, FileChanges, RecordedRequest, WakeCause
+from tests.support.drivers.turn import journal, make_tester
+from worker_agent import Context
 from worker_agent.runtime.replay.entries.records import AcceptedRequest, CallRecord, from_entry, to_entry
 from worker_agent.runtime.replay.journal import Journal
 
@@ -60,6 +63,30 @@ def test_every_stored_field_has_a_name() -> None:
 def test_a_record_is_read_back_as_it_was_written() -> None:
     record = full_record()
     assert asdict(from_entry(to_entry(record, record.value))) == asdict(record)
+
+
+async def test_entries_are_numbered_as_they_end_and_tell_what_they_may_depend_on() -> None:
+    """This is the example in the docstring of records.py."""
+
+    async def book_flight() -> None:
+        await asyncio.sleep(0)
+
+    async def book_hotel() -> None:
+        pass
+
+    async def pay() -> None:
+        pass
+
+    async def handler(ctx: Context) -> str:
+        await asyncio.gather(ctx.step("flight", book_flight), ctx.step("hotel", book_hotel))
+        await ctx.step("pay", pay)
+        return ctx.task_id
+
+    async with make_tester(handler) as tester:
+        entries = journal(tester, await tester.run("turn", user="ann"))
+    details = {entry.name: EntryDetails.from_json(entry.details) for entry in entries}
+    numbers = {name: (each.number, each.began_after) for name, each in details.items()}
+    assert numbers == {"hotel": (1, 0), "flight": (2, 0), "pay": (3, 2)}
 
 
 def test_defaults_take_no_space() -> None:

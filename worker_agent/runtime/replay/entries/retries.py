@@ -11,14 +11,8 @@ from collections.abc import Collection
 
 import msgspec
 
-from worker_agent.runtime.replay.entries.records import (
-    HANDLER_PATH,
-    AcceptedRequest,
-    CallRecord,
-    depth,
-    enclosing_steps,
-    parent_path,
-)
+from worker_agent.runtime.replay.entries.paths import HANDLER_PATH, depth, enclosing_steps, parent_path
+from worker_agent.runtime.replay.entries.records import AcceptedRequest, CallRecord
 
 
 class Revision(msgspec.Struct, kw_only=True, omit_defaults=True):

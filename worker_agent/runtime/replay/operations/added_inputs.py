@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from functools import cached_property
 
 from worker_agent.runtime.replay.entries.identity import DECLARED_INPUT, OBJECT_INPUT, OPTIONAL_INPUTS, CallIdentity
-from worker_agent.runtime.replay.entries.records import enclosing_steps
+from worker_agent.runtime.replay.entries.paths import enclosing_steps
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.scopes import CallScope, digest_in_branch
 

@@ -38,7 +38,8 @@ from worker_agent.common.protocol.requests import Invocation
 from worker_agent.errors import NonDeterministic
 from worker_agent.runtime.replay.entries.differences import ADVICE
 from worker_agent.runtime.replay.entries.identity import CallIdentity, ModelRequest, differing_inputs
-from worker_agent.runtime.replay.entries.records import AcceptedRequest, CallRecord, parent_path
+from worker_agent.runtime.replay.entries.paths import parent_path
+from worker_agent.runtime.replay.entries.records import AcceptedRequest, CallRecord
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.scopes import CallScope
 from worker_agent.runtime.replay.state.actions import STREAM_INPUT

@@ -12,7 +12,8 @@ from collections.abc import Callable, Sequence
 
 from worker_agent.common.protocol.requests import JournalEntry
 from worker_agent.runtime.replay.emitter import Emitter
-from worker_agent.runtime.replay.entries.records import NOTES, CallRecord, Logs
+from worker_agent.runtime.replay.entries.paths import note_path
+from worker_agent.runtime.replay.entries.records import CallRecord, Logs
 from worker_agent.runtime.replay.fatal import RequiredRequests
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.matching import Matcher, now_ms
@@ -55,7 +56,7 @@ class Progress:
         """Durably record a running step's progress as note `number` of a topic. `Adapter.note` has the arguments."""
         record = CallRecord(
             "step",
-            path=_note_path(topic, number),
+            path=note_path(topic, number),
             name=name,
             role="work" if work_started_ms else "bookkeeping",
             value=await self._requests.store(text),
@@ -70,7 +71,7 @@ class Progress:
         """Return the JSON texts that earlier attempts have recorded on a topic with `note`, oldest first."""
         texts: list[str] = []
         while True:
-            record = self._journal.unmatched.pop(_note_path(topic, len(texts)), None)
+            record = self._journal.unmatched.pop(note_path(topic, len(texts)), None)
             if record is None:
                 return texts
             texts.append(await self._requests.load(record))
@@ -96,7 +97,3 @@ class Progress:
             return output
 
         return end_parts
-
-
-def _note_path(topic: str, number: int) -> str:
-    return f"{NOTES}{topic}/{number}"

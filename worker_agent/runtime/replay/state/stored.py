@@ -8,7 +8,8 @@ from collections.abc import Mapping
 import msgspec
 
 from worker_agent.runtime.replay.entries.identity import digest
-from worker_agent.runtime.replay.entries.records import PART, CallRecord
+from worker_agent.runtime.replay.entries.paths import from_innermost_part
+from worker_agent.runtime.replay.entries.records import CallRecord
 from worker_agent.runtime.replay.state.seen import InnerRead, SeenValues
 
 _PREFIX = "transaction "
@@ -25,7 +26,7 @@ class StoredTransaction(msgspec.Struct, frozen=True):
 
 def entry_name(step_path: str) -> str:
     """Return the name of a transaction's entry. It stays the same when a graph's node starts again in a later run."""
-    return _PREFIX + digest(step_path.rpartition(PART)[2])
+    return _PREFIX + digest(from_innermost_part(step_path))
 
 
 def encode_transaction(stored: StoredTransaction) -> str:
