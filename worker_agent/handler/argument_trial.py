@@ -121,7 +121,7 @@ async def _exceeds_limit(work: Callable[[], object], cpu_s: float) -> bool:
         return False
     # The warning is about threads; see BLOCKED_S_MAX.
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-        child = os.fork()
+        child = os.fork()  # noqa: TID251 - this is not a daemon.
     if not child:
         try:
             gc.disable()  # A collection would copy the whole heap.

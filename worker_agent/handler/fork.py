@@ -71,7 +71,7 @@ def _serve(target: str) -> None:
         [output] = descriptors
         try:
             imports.check(request.variables.get(RELEASE_VARIABLE, ""), is_new_version=request.is_new_version)
-            process_id = os.fork()
+            process_id = os.fork()  # noqa: TID251 - this is not a daemon.
         except (CannotFork, OSError) as error:
             answer(Answer(refusal=str(error)))
         else:

@@ -123,7 +123,7 @@ def _require_no_resources(action: str) -> None:
     """Raise CannotFork if this process has something that forked processes would lose, or would have to share."""
     if _count_threads() > 1:
         # Some libraries, such as NumPy's OpenBLAS, stop their threads for a fork and start them again on demand.
-        process_id = os.fork()
+        process_id = os.fork()  # noqa: TID251 - this is not a daemon.
         if not process_id:
             os._exit(0)
         os.waitpid(process_id, 0)

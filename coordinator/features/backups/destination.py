@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from asyncio.subprocess import PIPE
-from contextlib import suppress
 from pathlib import Path
+from subprocess import PIPE
 
 from coordinator.api.v1.backup_pb2 import (
     BackupDestination,
@@ -22,6 +21,7 @@ from coordinator.common.config.loader import render
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused
 from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.common.runtime.processes import run_process
 from coordinator.core.machine.backup import NONCE_DIGITS
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master
@@ -114,16 +114,11 @@ class OwnDestination:
     async def _run_writer(self, config: ClusterConfig, backup: ScheduledBackup) -> None:
         text = await asyncio.to_thread(render, config, all_secrets=True)
         # Without -P it would import from the working directory, where handlers may write.
-        arguments = "-P", "-m", WRITER_MODULE, self._master.self_id, backup.cluster, backup.name
-        process = await asyncio.create_subprocess_exec(sys.executable, *arguments, stdin=PIPE, stderr=PIPE)
-        try:
-            _, output = await process.communicate(text.encode())
-        finally:
-            with suppress(ProcessLookupError):
-                process.kill()
-        if process.returncode:
-            last_line = output.decode(errors="replace").strip().rpartition("\n")[2]
-            problem = last_line or f"its process ended with status {process.returncode}"
+        command = [sys.executable, "-P", "-m", WRITER_MODULE, self._master.self_id, backup.cluster, backup.name]
+        writer = await run_process(command, input_data=text.encode(), stdout=None, stderr=PIPE)
+        if writer.returncode:
+            last_line = writer.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+            problem = last_line or f"its process ended with status {writer.returncode}"
             raise Refused(RefusalReason.PRECONDITION, problem)
 
 

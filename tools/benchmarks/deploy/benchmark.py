@@ -94,7 +94,7 @@ class Deployment:
     async def _run_command(self, *words: str) -> None:
         arguments = [str(program("clusterctl")), "--config", str(self._cluster.config_path), *words]
         begun_s = time.monotonic()
-        command = await asyncio.create_subprocess_exec(
+        command = await asyncio.create_subprocess_exec(  # noqa: TID251 - this is not a daemon.
             *arguments, cwd=self._module.parent, stdout=asyncio.subprocess.PIPE
         )
         assert command.stdout is not None

@@ -31,7 +31,7 @@ async def behind_proxy(name: str, server: Server) -> AsyncIterator[Server]:
     executable = await asyncio.to_thread(install, package)
     with scratch() as directory:
         await asyncio.to_thread(_configure, name, server, directory)
-        process = await asyncio.create_subprocess_exec(
+        process = await asyncio.create_subprocess_exec(  # noqa: TID251 - this is not a daemon.
             executable,
             *ARGUMENTS[name],
             cwd=directory,

@@ -154,7 +154,7 @@ async def measure(emit: Emit, directory: Path, latencies: int, load_s: float) ->
 
 
 async def _start(directory: Path, id: str) -> asyncio.subprocess.Process:
-    return await asyncio.create_subprocess_exec(
+    return await asyncio.create_subprocess_exec(  # noqa: TID251 - this is not a daemon.
         sys.executable,
         "-m",
         "tools.benchmarks.raft.layer",

@@ -4,7 +4,7 @@ Descendants are identified by the run id in their environment (finder.py), or on
 
 Where pidfds exist (Linux), `subprocess.Popen` starts the process and the event loop watches its pidfd. Popen uses
 vfork, whose cost does not depend on the agent's memory size; uvloop forks, which took three times the CPU time per
-launch. Other platforms use `loop.subprocess_exec`.
+launch. Other platforms use `start_process`, which needs a thread to wait for each exit.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from typing import IO, Any, Protocol
 
 import psutil
 
+from coordinator.common.runtime.processes import start_process
 from worker_agent.common.process import tree
 from worker_agent.common.process.finder import RunFinder, signal_all, wait_for_exit
 from worker_agent.common.process.restrictions import kernel
@@ -233,14 +234,13 @@ class RunProcess:
         if sys.platform == "win32":
             job = jobs.Job(run_id)
             options |= jobs.start_options(arguments[0], options["env"])
-            handle, _ = await asyncio.get_running_loop().subprocess_exec(lambda: watcher, *arguments, **options)
+            handle = await start_process(watcher, arguments, **options)
             job.adopt(handle.get_pid())
             process = cls(handle, watcher, run_id, finder)
             process.job = job
             return process
         if not has_pidfds():
-            loop = asyncio.get_running_loop()
-            handle, _ = await loop.subprocess_exec(lambda: watcher, *arguments, **options)
+            handle = await start_process(watcher, arguments, **options)
             return cls(handle, watcher, run_id, finder)
         return cls(_start_watched(arguments, options, watcher), watcher, run_id, finder)
 

@@ -13,10 +13,11 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from coordinator.common.model import Monotonic
 from coordinator.common.model.clock import NO_LEASE
+from coordinator.common.runtime.processes import STDIN, start_process
 from worker_agent.common.process import tree, watchdog_main
 
 RESTART_S = 0.5
@@ -29,6 +30,33 @@ SHUTDOWN_TIMEOUT_S = 5.0
 _log = logging.getLogger(__name__)
 
 
+class _Process(asyncio.SubprocessProtocol):
+    """One watchdog process, and the pipe to it."""
+
+    transport: asyncio.SubprocessTransport
+    stdin: asyncio.WriteTransport
+
+    def __init__(self) -> None:
+        self.exited = asyncio.Event()
+
+    @classmethod
+    async def start(cls, grace_s: float) -> _Process:
+        """Start the process. Raises OSError."""
+        process = cls()
+        process.transport = await start_process(process, _command(grace_s), **_options())
+        process.stdin = cast(asyncio.WriteTransport, process.transport.get_pipe_transport(STDIN))
+        return process
+
+    def process_exited(self) -> None:
+        self.exited.set()
+
+    async def wait(self) -> int | None:
+        """Wait for the exit, close the pipe, and return the exit status."""
+        await self.exited.wait()
+        self.transport.close()
+        return self.transport.get_returncode()
+
+
 class Watchdog:
     """Keeps a watchdog process running between `start` and `stop`. Use it only on the event loop."""
 
@@ -38,13 +66,13 @@ class Watchdog:
         self._runs: dict[str, str] = {}
         """The messages that register each run."""
         self._lease_until = NO_LEASE
-        self._process: asyncio.subprocess.Process | None = None
+        self._process: _Process | None = None
         self._task: asyncio.Task[None] | None = None
 
     @property
     def process_id(self) -> int | None:
         """The watchdog's pid, or None while it is not running."""
-        return None if self._process is None else self._process.pid
+        return None if self._process is None else self._process.transport.get_pid()
 
     def start(self) -> None:
         """Start the watchdog, and restart it whenever it exits."""
@@ -79,10 +107,10 @@ class Watchdog:
             self._task.cancel()
             await asyncio.wait({self._task})
         process, self._process = self._process, None
-        if process is None or process.stdin is None:
+        if process is None:
             return
         # Runs remain only after a launcher bug. Without "bye", the watchdog kills them.
-        if not self._runs:
+        if not self._runs and not process.stdin.is_closing():
             process.stdin.write(b"bye\n")
         process.stdin.close()
         try:
@@ -90,17 +118,17 @@ class Watchdog:
                 await process.wait()
         except TimeoutError:
             if not self._runs:
-                process.kill()
+                process.transport.kill()
                 await process.wait()
 
     async def _supervise(self) -> None:
         while True:
             try:
-                self._process = await asyncio.create_subprocess_exec(*_command(self._grace_s), **_options())
+                self._process = await _Process.start(self._grace_s)
             except OSError as error:
                 _log.error("cannot start the watchdog, so runs would survive a crash of this agent: %s", error)
             else:
-                tree.add(self._process.pid, may_have_children=False)
+                tree.add(self._process.transport.get_pid(), may_have_children=False)
                 self._send_lease()
                 self._send("".join(self._runs.values()))
                 status = await self._process.wait()
@@ -112,12 +140,12 @@ class Watchdog:
         self._send(f"lease {self._lease_until!r}\n")
 
     def _send(self, text: str) -> None:
-        if self._process is None or self._process.stdin is None or self._process.stdin.is_closing():
+        if self._process is None or self._process.stdin.is_closing():
             return
         self._process.stdin.write(text.encode("ascii"))
-        if self._process.stdin.transport.get_write_buffer_size() > UNREAD_BYTES_MAX:
+        if self._process.stdin.get_write_buffer_size() > UNREAD_BYTES_MAX:
             with contextlib.suppress(ProcessLookupError):
-                self._process.kill()
+                self._process.transport.kill()
 
 
 def _command(grace_s: float) -> list[str]:
@@ -130,6 +158,7 @@ def _options() -> dict[str, Any]:
     return {
         "stdin": subprocess.PIPE,
         "stdout": subprocess.DEVNULL,
+        "stderr": None,
         # A separate session shields it from signals for the agent's process group or terminal.
         "start_new_session": os.name == "posix",
         "creationflags": getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),

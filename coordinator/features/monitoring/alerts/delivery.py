@@ -9,20 +9,20 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from subprocess import DEVNULL, PIPE
 
 from coordinator.api.v1.alert_types_pb2 import AlertGroup, Notification, RecordDelivery
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.backoff import backoff_s
-from coordinator.common.runtime.shielding import shield
+from coordinator.common.runtime.processes import run_process
 from coordinator.core.serving import Master, wait_out_hold
 from coordinator.features.monitoring.alerts.machine import GROUPS
 
+SENDER_MODULE = "coordinator.features.monitoring.alerts.send_process"
 SEND_TIMEOUT_S = 30.0
 POLL_S = 0.25
 RETRY_S_FIRST = 2.0
@@ -41,30 +41,17 @@ async def send(url: str, cluster: str, notification: Notification, timeout_s: fl
         "key": f"{cluster}/{notification.rule}",
         "timeout_s": timeout_s,
     }
+    command = [sys.executable, "-P", "-m", SENDER_MODULE]
     try:
-        process = _start_sender()
-    except OSError as error:
-        return f"cannot start the sender process: {error.strerror}"
-    # Hung channels must not occupy a shared thread pool.
-    thread = ThreadPoolExecutor(1, thread_name_prefix="alerts")
-    output = asyncio.wrap_future(thread.submit(process.communicate, json.dumps(request)))
-    thread.shutdown(wait=False)
-    try:
-        problem, _ = await asyncio.wait_for(shield(output), timeout_s)
+        async with asyncio.timeout(timeout_s):
+            sender = await run_process(command, input_data=json.dumps(request).encode(), stdout=PIPE, stderr=DEVNULL)
     except TimeoutError:
         return f"timed out after {timeout_s:g} s"
-    finally:
-        process.kill()
-        await output
-    return f"the sender process exited with status {process.returncode}" if process.returncode else problem
-
-
-def _start_sender() -> subprocess.Popen[str]:
-    # Popen uses vfork. uvloop's subprocesses use fork, which is unsafe in a process that runs gRPC.
-    command = [sys.executable, "-P", "-m", "coordinator.features.monitoring.alerts.send_process"]
-    return subprocess.Popen(
-        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
-    )
+    except OSError as error:
+        return f"cannot start the sender process: {error.strerror}"
+    if sender.returncode:
+        return f"the sender process exited with status {sender.returncode}"
+    return sender.stdout.decode(errors="replace")
 
 
 async def deliver_notifications(master: Master) -> None:
