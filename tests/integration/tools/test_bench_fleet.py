@@ -11,7 +11,7 @@ from tests.support.waiting import WAIT_S
 from tools.benchmarks.growth.quotas import MOUNT
 from tools.dev.environment import ROOT
 
-pytestmark = [pytest.mark.campaign, pytest.mark.cpu_bound, pytest.mark.timeout(10 * WAIT_S)]
+pytestmark = [pytest.mark.campaign, pytest.mark.timeout(10 * WAIT_S)]
 
 
 @pytest.mark.skipif(not os.access(MOUNT, os.W_OK), reason="needs root, for cgroups")
