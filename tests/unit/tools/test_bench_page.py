@@ -103,7 +103,7 @@ WITH_CRITICAL_WORK = [name for name in SCENARIOS if name not in ("burst", "short
         (
             {**dict.fromkeys(WITH_CRITICAL_WORK, 400), "nginx-retry": 501},
             "**Missed**",
-            "holds in 22 of 23 scenarios. The worst: refused users retry at once (behind nginx)",
+            "holds in 22 of 23 scenarios, with at most 400 ms. The misses: refused users retry at once (behind nginx)",
         ),
         ({"5": 400}, "**Not shown**", "holds in 1 of 23"),
     ],

@@ -75,9 +75,13 @@ def _response_time(run: Selection) -> Finding:
         verdict = Verdict.NOT_SHOWN
     else:
         verdict = Verdict.MET
-    met = sum(not targets.CRITICAL_MS.is_missed_by(each) for each in measured_ms.values())
-    worst = max(measured_ms, key=lambda name: measured_ms[name])
-    conditions += f". It holds in {met} of {len(delays_ms)} scenarios. The worst: {worst}"
+    missed = [name for name, delay_ms in measured_ms.items() if targets.CRITICAL_MS.is_missed_by(delay_ms)]
+    met_ms = [delay_ms for name, delay_ms in measured_ms.items() if name not in missed]
+    conditions += f". It holds in {len(met_ms)} of {len(delays_ms)} scenarios"
+    if met_ms and missed:
+        conditions += f", with at most {cell(max(met_ms))} ms"
+    if missed:
+        conditions += f". The misses: {'; '.join(missed)}"
     return Finding(f"{cell(worst_ms, targets.CRITICAL_MS)} ms at p99, in the worst scenario", verdict, conditions)
 
 
