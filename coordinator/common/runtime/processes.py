@@ -6,7 +6,7 @@ the subprocess functions of its event loop.
 uvloop forks, and then runs Python code and the libraries' fork handlers in the child. A lock that another thread held
 at that moment, such as one of gRPC's, is never released there, so the child can hang before its exec while the event
 loop waits for it. Forking also copies the daemon's page tables. Popen runs only async-signal-safe C code before its
-exec, and on Linux it uses vfork.
+exec, and on Linux it uses vfork. It blocks the event loop until then, for about 1 ms.
 
 Code in a thread may use `subprocess` directly. The functions here are for coroutines. pyproject.toml bans the unsafe
 functions, except for the method `loop.subprocess_exec`, which ruff cannot recognize.
@@ -15,15 +15,15 @@ functions, except for the method `loop.subprocess_exec`, which ruff cannot recog
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, TypeVar
-
-from coordinator.common.runtime.shielding import shield
+from typing import IO, Any, TypeVar
 
 T = TypeVar("T")
 
@@ -34,18 +34,18 @@ STDOUT = 1
 async def run_process(
     arguments: Sequence[str], *, input_data: bytes, stdout: int | None, stderr: int | None
 ) -> subprocess.CompletedProcess[bytes]:
-    """Run a process to its end, like `subprocess.run`. If the caller is cancelled, kill it and wait for its exit.
+    """Run a process to its end, like `subprocess.run`. If the caller is cancelled, kill it.
+
+    Its exit is then not awaited, because a process that is stuck on a dead mount has none.
 
     Raises:
         OSError: It cannot be started.
     """
-    process = _popen(arguments, stdin=subprocess.PIPE, stdout=stdout, stderr=stderr)
-    communication = _in_own_thread(partial(process.communicate, input_data))
+    process = subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=stdout, stderr=stderr)  # noqa: ASYNC220
     try:
-        output, errors = await shield(communication)
+        output, errors = await _wait_in_thread(process, partial(process.communicate, input_data))
     finally:
         process.kill()
-        await communication
     return subprocess.CompletedProcess(arguments, process.returncode, output, errors)
 
 
@@ -75,7 +75,8 @@ async def start_process(
         transport, _ = await asyncio.get_running_loop().subprocess_exec(lambda: protocol, *arguments, **options)
         return transport
 
-    transport = _PopenTransport(_popen(arguments, bufsize=0, **options), protocol)
+    process = subprocess.Popen(arguments, bufsize=0, **options)  # noqa: ASYNC220
+    transport = _PopenTransport(process, protocol)
     try:
         await transport.connect_pipes()
     except BaseException:
@@ -85,23 +86,37 @@ async def start_process(
     return transport
 
 
-def _popen(arguments: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
-    """Start a process. This blocks the event loop until its exec, for about 1 ms."""
-    return subprocess.Popen(arguments, **options)
+def give_to_loop(pipe: IO[bytes]) -> IO[bytes]:
+    """Close a pipe's file, and return another for the same pipe to pass to `connect_read_pipe` or `connect_write_pipe`.
+
+    uvloop closes the descriptor, and then the file too. By then, another thread may have reused the number.
+    """
+    is_uvloop = not isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop)
+    with pipe:
+        return open(os.dup(pipe.fileno()), pipe.mode, buffering=0, closefd=not is_uvloop)
 
 
-def _in_own_thread(function: Callable[[], T]) -> asyncio.Future[T]:
-    """Call a function in a new thread. A hung process must not occupy a shared pool, or delay the daemon's exit."""
+def _wait_in_thread(process: subprocess.Popen[bytes], wait: Callable[[], T]) -> asyncio.Future[T]:
+    """Call `wait` in a new thread. A hung process must not occupy a shared pool, or delay the daemon's exit.
+
+    Raises:
+        OSError: There is no room for a thread. The process was killed.
+    """
     outcome: Future[T] = Future()
     outcome.set_running_or_notify_cancel()  # A thread cannot be cancelled.
 
     def run() -> None:
         try:
-            outcome.set_result(function())
+            outcome.set_result(wait())
         except Exception as error:
             outcome.set_exception(error)
 
-    threading.Thread(target=run, name="child process", daemon=True).start()
+    try:
+        threading.Thread(target=run, name="child process", daemon=True).start()
+    except RuntimeError as error:
+        with process:
+            process.kill()
+        raise OSError(errno.EAGAIN, str(error)) from None
     return asyncio.wrap_future(outcome)
 
 
@@ -113,17 +128,17 @@ class _PopenTransport(asyncio.SubprocessTransport):
         self._process = process
         self._protocol = protocol
         self._pipes: dict[int, asyncio.BaseTransport] = {}
-        self.exited = _in_own_thread(process.wait)
+        self.exited = _wait_in_thread(process, process.wait)
         self.exited.add_done_callback(lambda _: protocol.process_exited())
 
     async def connect_pipes(self) -> None:
         """Register the pipes with the event loop."""
         loop = asyncio.get_running_loop()
         if self._process.stdin:
-            self._pipes[STDIN], _ = await loop.connect_write_pipe(asyncio.Protocol, self._process.stdin)
+            self._pipes[STDIN], _ = await loop.connect_write_pipe(asyncio.Protocol, give_to_loop(self._process.stdin))
         if self._process.stdout:
             reader = _OutputReader(self._protocol)
-            self._pipes[STDOUT], _ = await loop.connect_read_pipe(lambda: reader, self._process.stdout)
+            self._pipes[STDOUT], _ = await loop.connect_read_pipe(lambda: reader, give_to_loop(self._process.stdout))
 
     def get_pid(self) -> int:
         return self._process.pid

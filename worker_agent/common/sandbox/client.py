@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.common.runtime.processes import give_to_loop
 from coordinator.common.runtime.shielding import shield
 from worker_agent.common.sandbox.bubblewrap import PROXY_PORT, WORKSPACE
 from worker_agent.common.sandbox.host import CONTROL_NAME
@@ -123,7 +124,7 @@ class SandboxClient:
                 on_error.callback(os.close, pipe)
             protocol = asyncio.StreamReaderProtocol(asyncio.StreamReader())
             stdin_file = open(stdin_write, "wb", buffering=0)  # noqa: ASYNC230
-            transport, _ = await self._loop.connect_write_pipe(lambda: protocol, stdin_file)
+            transport, _ = await self._loop.connect_write_pipe(lambda: protocol, give_to_loop(stdin_file))
             self._inputs[number] = transport
             variables = {**self._environment, **environment}
             working_directory = posixpath.join(WORKSPACE, directory)

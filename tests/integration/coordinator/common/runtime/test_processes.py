@@ -14,8 +14,8 @@ import psutil
 import pytest
 
 from coordinator.common.runtime.entry_point import new_event_loop
-from coordinator.common.runtime.processes import run_process
-from tests.support.waiting import WAIT_S
+from coordinator.common.runtime.processes import give_to_loop, run_process
+from tests.support.waiting import WAIT_S, eventually
 from worker_agent.common.process import child
 from worker_agent.common.process.watchdog import Watchdog
 
@@ -69,4 +69,31 @@ async def test_a_cancelled_caller_leaves_no_process(tmp_path: Path) -> None:
     caller.cancel()
     with pytest.raises(asyncio.CancelledError):
         await caller
-    assert not psutil.pid_exists(process_id)
+    await eventually("the process has gone", lambda: not psutil.pid_exists(process_id))
+
+
+@pytest.mark.parametrize("loop_factory", [new_event_loop, asyncio.SelectorEventLoop])
+def test_a_pipe_of_the_loop_is_closed_exactly_once(loop_factory: Callable[[], asyncio.AbstractEventLoop]) -> None:
+    """The reader sees its end. A second close would raise, or take the descriptor from whoever has opened it since."""
+    read_end, write_end = os.pipe()
+    failed_closes = []
+
+    async def connect_and_close() -> None:
+        pipe = give_to_loop(os.fdopen(write_end, "wb", buffering=0))
+        close = pipe.close
+
+        def checked_close() -> None:
+            try:
+                close()
+            except OSError as error:
+                failed_closes.append(error)
+
+        pipe.close = checked_close  # type: ignore[method-assign]
+        transport, _ = await asyncio.get_running_loop().connect_write_pipe(asyncio.Protocol, pipe)
+        transport.close()
+        assert await asyncio.to_thread(os.read, read_end, 1) == b""
+
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+        runner.run(asyncio.wait_for(connect_and_close(), WAIT_S))
+    os.close(read_end)
+    assert not failed_closes
