@@ -1027,7 +1027,7 @@ class Assignment(_message.Message):
 
     @_builtins.property
     def jobs(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobAssignment]:
-        """The jobs that it owns or backs up; informational."""
+        """The jobs of which it is the owner or a standby; informational."""
 
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Peer]:

@@ -115,7 +115,7 @@ def _job_inputs(job: CronJob | None) -> tuple[object, ...] | None:
 
 
 class JobAssignments:
-    """Tracks the jobs that each worker owns or backs up, for its Assignment message. Implements `AssignmentSection`."""
+    """Tracks the jobs that each worker owns or stands by for, for its Assignment. Implements `AssignmentSection`."""
 
     def __init__(self, state: State) -> None:
         self._ranks: dict[str, dict[str, int]] = {}

@@ -598,7 +598,7 @@ def test_a_grant_reaches_only_its_users_generation_and_quota(
         client.tasks.submit(name, user="eve")
         grant = hostile.take().grant
         shard = [each for each in client.shards.list().shards if each.lo <= key_hash("eve")][-1]
-    for worker_id in shard.in_sync:  # The backup forwards.
+    for worker_id in shard.in_sync:  # The secondary forwards.
         worker = address_of(cluster, worker_id)
         own, foreign = (
             state_pb2.ReadRequest(user=user, keys=[GENERATION_KEY], grant=grant, include_hidden=True)

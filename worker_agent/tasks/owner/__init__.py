@@ -10,7 +10,7 @@ Everything about a task is stored beside its user's state, so any change to them
    its writes, and the row keeps the last number, so a write that is sent again applies once.
 5. A task affects another user's tasks only through outbox messages, which are stored until delivered.
 
-A *tenant* is the rows of one user, or of one system key for tasks without a user (store/tenant.py). A *tick* is a group
+A *tenant* is a user, or a system key for tasks without a user (store/tenant.py). A *tick* is a group
 of calls whose writes are submitted together (driver.py). A *line* is a FIFO queue of one user's serial tasks.
 
 All modules are pure except `driver`, `host`, `jobs` and `scheduler`. README.md has a map.

@@ -1,7 +1,7 @@
-"""The readers that follow tasks and threads, and how they learn of a change. Pure.
+"""The subscribers of tasks and threads, and how they learn of a change. Pure.
 
-A reader is only told that something may have changed, and then pulls what is new. So a slow one costs no memory, and a
-needless notification does no harm.
+A subscriber is only told that something may have changed, and then pulls what is new. So a slow one costs no memory,
+and a needless notification does no harm.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from worker_agent.tasks.owner.store.tenant import Tenant
 
 
 class Subscribers:
-    """The readers of one shard. Each watches some *subjects*: task ids, or the `subscriber_key` of a thread."""
+    """The subscribers of one shard. Each watches some *subjects*: task ids, or the `subscriber_key` of a thread."""
 
     def __init__(self) -> None:
         self.by_tenant: dict[Tenant, dict[str, dict[Subscriber, None]]] = {}
@@ -38,19 +38,19 @@ class Subscribers:
             del self.by_tenant[subscriber.tenant]
 
     def notify(self, tenant: Tenant, subject: str) -> None:
-        """Tell the readers of a task or thread that it has changed."""
+        """Tell the subscribers of a task or thread that it has changed."""
         if tenant in self.by_tenant:
             for subscriber in list(self.by_tenant[tenant].get(subject, ())):
                 subscriber.on_change()
 
     def notify_output(self, tenant: Tenant, task_id: str) -> None:
-        """Tell the readers of a task that it has new output."""
+        """Tell the subscribers of a task that it has new output."""
         if tenant in self.by_tenant:
             for subscriber in self.by_tenant[tenant].get(task_id, ()):
                 subscriber.on_output()
 
     def of(self, tenant: Tenant) -> list[Subscriber]:
-        """Return all readers of a tenant. One that watches several subjects is listed for each."""
+        """Return all subscribers of a tenant. One that watches several subjects is listed for each."""
         groups = self.by_tenant.get(tenant, {}).values()
         return [subscriber for group in groups for subscriber in group]
 

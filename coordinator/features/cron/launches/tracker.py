@@ -53,7 +53,7 @@ from coordinator.features.cron.machine.skipped import EDITED, pause_reason
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged, LaunchKey
 from coordinator.features.cron.model import COMMIT_AHEAD_MS, CronJob, Launch, LaunchState
 from coordinator.features.cron.scheduler.commit_ahead import is_ahead, is_unscheduled, start_in_ms
-from coordinator.features.cron.scheduler.overlap import is_throttled, may_begin, superseded
+from coordinator.features.cron.scheduler.overlap import may_begin, superseded, was_committed_without_slot
 from coordinator.features.cron.settings import CronSettings
 
 RETRY_S = 0.5
@@ -465,8 +465,8 @@ class LaunchTracker:
             wait_ms = wait_left_ms(JOBS.of(self._state).get(launch.job_id), launch, at.wall)
             tracked = self._attempts[launch.key] = TrackedAttempt(begin_at=Monotonic(at.now + wait_ms / 1_000))
             tracked.is_undelivered = launch.worker in self._disconnected
-            if is_throttled(launch) and launch.not_before_ms == launch.due_ms:
-                # It was committed without a slot, perhaps long after it was due (scheduler/backlog.py).
+            if was_committed_without_slot(launch):
+                # That may have been long after it was due (scheduler/backlog.py).
                 deferred_ms = max(0, launch.committed_ms - launch.due_ms)
                 tracked.ready_since = Monotonic(at.now - deferred_ms / 1_000)
         return tracked

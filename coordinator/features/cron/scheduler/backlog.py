@@ -6,7 +6,8 @@ heartbeats more slowly than they arrive, its own lease lapses, and the workers g
 
 Such launches are therefore committed in small rounds, and a full round is followed by a rest of the same length. A
 deferred launch is only undecided, so a new leader finds it again. A timely launch that has a slot is never deferred.
-A deferral is a wait for a slot, so it counts towards the start deadline.
+If a launch was on time, its deferral is a wait for a slot, and counts towards its start deadline. Other launches that
+are found past their deadline follow the job's `catch_up`.
 """
 
 from __future__ import annotations

@@ -116,6 +116,11 @@ def is_throttled(launch: Launch) -> bool:
     return launch.state is LaunchState.WAITING and not has_begun(launch) and launch.not_before_ms > 0
 
 
+def was_committed_without_slot(launch: Launch) -> bool:
+    """Return whether the launch still waits for its first slot, and may have started ever since it was due."""
+    return is_throttled(launch) and launch.not_before_ms == launch.due_ms
+
+
 def is_only_late(spec: CronJobSpec, launch: Launch) -> bool:
     """Return whether the launch is throttled but was committed within its start deadline, unlike a catch-up."""
     return is_throttled(launch) and launch.committed_ms - launch.due_ms <= round(spec.start_deadline_s * 1_000)

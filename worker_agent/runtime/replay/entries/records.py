@@ -83,9 +83,15 @@ class CallRecord:
     role: Role
     """What the call does to the world. It decides what a retry or a conflict may repeat."""
     began_after: int = 0
-    """The number of the last entry that had been returned to the handler when this call began."""
+    """The number of the last entry that had been returned to the handler when this call began.
+
+    It is 0 if the call ended after the handler had raised, because nothing then depends on it (../matching.py).
+    """
     is_ordered: bool = False
-    """Whether a replay must match it, in the recorded order. Otherwise it is used only if the same call is made."""
+    """Whether a replay must match it, in the recorded order. Otherwise it is used only if the same call is made.
+
+    A revision can clear it.
+    """
     started_ms: int = 0
     inputs: Mapping[str, str] | None = None
     """For a step, a short hash of each input by its name (`CallIdentity.inputs`), to report which one has changed."""

@@ -1,6 +1,6 @@
 """Suspend and resume a user. Pure.
 
-One row in the user's tenant says that the user is suspended, so it moves and fails over with the tasks. While it
+One of the user's task rows says that the user is suspended, so it moves and fails over with the tasks. While it
 exists, `Placement.release` holds tasks back instead of queueing them, their time to live does not run, and no schedule
 is visited. Tasks are still accepted, so that no event is lost. `Caller.check_access` refuses tokens.
 """

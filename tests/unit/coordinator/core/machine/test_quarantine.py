@@ -67,11 +67,11 @@ def series(rng: random.Random, *, is_guilty: bool) -> Iterator[dict[int, list[Lo
     found: dict[int, list[LostPrimary]] = {number: [] for number in range(SHARDS)}
     for at in range(RANDOM_LOSSES):
         lost = replicas[0][0] if is_guilty else rng.choice(names)
-        for number, (primary, backup) in enumerate(replicas):
+        for number, (primary, secondary) in enumerate(replicas):
             if primary == lost:
                 found[number].append(LostPrimary(str(lost), WallMs(at)))
-            if lost in (primary, backup):
-                other = backup if primary == lost else primary
+            if lost in (primary, secondary):
+                other = secondary if primary == lost else primary
                 replicas[number] = [other, rng.choice([name for name in names if name != other])]
         yield found
 
