@@ -323,7 +323,7 @@ def _summary(
         f"The cluster is running {app} (tasks: {', '.join(tasks)}).",
         *([f"  chat       {chat_link} (signs you in as ann)"] if chat_link else []),
         "  dashboard  starting; its sign-in link follows",
-        *([f"  gateway    {gateway}/v1/tasks"] if instance.gateway_address else []),
+        *([f"  gateway    {gateway}/v1/tasks (for programs, with a token)"] if instance.gateway_address else []),
         *([f"  Consul     {consul.ui_url}"] if consul else []),
         *([f"  models     {stand_in_url} (a stand-in, which only repeats what it is told)"] if stand_in_url else []),
         f"  budget     {describe_user_budget(user_limits)}",

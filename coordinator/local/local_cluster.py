@@ -269,12 +269,14 @@ class LocalCluster:
 
     def exited(self) -> list[str]:
         """Describe each daemon that was started and has exited, one line each."""
-        return [
-            f"{daemon.id} exited with status {daemon.exit_status}: "
-            f"{daemon.last_log_line() or 'no output'} ({daemon.log})"
-            for daemon in self._daemons.values()
-            if daemon.exit_status is not None
-        ]
+        lines = []
+        for daemon in self._daemons.values():
+            if daemon.exit_status == -9:  # It could log nothing about that, so its last line would mislead.
+                lines.append(f"{daemon.id} was killed by signal 9 ({daemon.log})")
+            elif daemon.exit_status is not None:
+                last_line = daemon.last_log_line() or "no output"
+                lines.append(f"{daemon.id} exited with status {daemon.exit_status}: {last_line} ({daemon.log})")
+        return lines
 
     def raise_if_dead(self) -> None:
         """Raise AssertionError if a daemon has crashed, as opposed to being stopped or killed."""

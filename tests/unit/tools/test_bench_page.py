@@ -51,7 +51,7 @@ def test_lost_work_gets_a_bold_row() -> None:
         return page_of(Result("cron", OURS, "missed", missed, ""), Result("cron", OURS, "doubled", 0, ""))
 
     assert "| Missed or doubled cron runs | **2** |" in page_with(2)
-    assert "there were none: missed or doubled cron runs." in page_with(0)
+    assert "there were none:\n\n- missed or doubled cron runs" in page_with(0)
 
 
 def test_records_that_overlap_or_are_of_different_commits_are_refused(tmp_path: Path) -> None:
@@ -90,7 +90,7 @@ def test_a_trace_on_which_the_peer_is_better_is_counted_and_the_worst_is_shown()
         for trace, values in changes.items()
         for system, value in zip((OURS, "hpa_equal_cost"), values, strict=True)
     ]
-    assert "| Changes of size | **Worse on 2 of 3 traces**, at worst 4 against 1 |" in page_of(*results)
+    assert "| Changes of size | **Worse on 2 of 3 traces**, at worst our 4 against 1 |" in page_of(*results)
 
 
 WITH_CRITICAL_WORK = [name for name in SCENARIOS if name not in ("burst", "short")]

@@ -16,7 +16,8 @@ def failures(run: Selection) -> str:
     if rows:
         parts.append(table(["What went wrong", "Count"], rows))
     if absent:
-        parts.append(f"These were counted too, and there were none: {'; '.join(absent)}.")
+        parts.append("These were counted too, and there were none:")
+        parts.append("\n".join(f"- {each}" for each in absent))
     return "\n\n".join(parts)
 
 

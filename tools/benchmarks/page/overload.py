@@ -27,20 +27,24 @@ ROWS = (
     Row(
         "Refused users retry at once",
         "5",
-        {"retry": "direct", "haproxy-retry": "behind HAProxy", "nginx-retry": "behind nginx"},
+        {"retry": "without a proxy", "haproxy-retry": "behind HAProxy", "nginx-retry": "behind nginx"},
     ),
     Row(
         "A new TLS connection for each request",
         "5 / 10 / 10",
-        {"fresh": "direct", "haproxy-fresh": "behind HAProxy", "nginx-fresh": "behind nginx"},
+        {"fresh": "without a proxy", "haproxy-fresh": "behind HAProxy", "nginx-fresh": "behind nginx"},
     ),
-    Row("Chat beside one user who floods", "0.5 + 4.5", {"flood": "direct", "haproxy-flood": "behind HAProxy"}),
+    Row(
+        "Chat beside one user who floods",
+        "0.5, and 4.5 from that user",
+        {"flood": "without a proxy", "haproxy-flood": "behind HAProxy"},
+    ),
     Row("Slow replies", "5 / 1.5", {"think": "the model thinks for 5 s", "long": "ten times as long"}),
     Row("Other rushes", "5", {"grpc": "from the Python client", "blocking": "each turn blocks for 50 ms"}),
     Row(
         "Tasks that compute and have a deadline",
         "1.5 / 3",
-        {"deadlines-1.5": "some too many", "deadlines-3": "far too many"},
+        {"deadlines-1.5": "a moderate overload", "deadlines-3": "a heavy one"},
         capacity_metric="deadlines_capacity_per_s",
     ),
     Row("Chat beside a backlog", "0.5", {"chores": "250 tasks that compute", "greetings": "3,000 model calls"}),

@@ -180,12 +180,14 @@ def coordination(run: Selection) -> Iterator[Measure]:
         "1 batch at a time": raft.where(call="batch", clients=1),
         "8 batches": raft.where(call="batch", clients=8),
     }
-    yield Measure("Batched Raft commands a second", "commits_per_s", ETCD, batches)
+    yield Measure("Raft commands a second, sent in large batches", "commits_per_s", ETCD, batches)
     yield Measure("One Raft commit, p50, ms", "commit_ms", ETCD, {"": raft.where(through="leader", of="p50")})
     yield Measure("Failover of a killed leader, p50, s", "leader_failover_s", ETCD, {"": raft.where(of="p50")})
 
     placement = run.benchmark("placement").where(workers=100, shards=16_384)
-    yield Measure("Shards on the fullest of 100 workers, over the mean", "peak_to_average", RENDEZVOUS, {"": placement})
+    yield Measure(
+        "Shards on the fullest of 100 workers, times the mean", "peak_to_average", RENDEZVOUS, {"": placement}
+    )
     yield Measure("Placing 16,384 shards, s", "plan_s", RENDEZVOUS, {"": placement.where(step="initial")})
 
 
@@ -216,9 +218,9 @@ def model_calls(run: Selection) -> Iterator[Measure]:
     yield Measure("Time added to a model call, ms", "llm_added_ms", LITELLM, calls)
     quota = run.benchmark("quota").where(callers=64)
     checks = {
-        "exact": quota.where(kind="exact", users=50),
-        "leased, for 50 users": quota.where(kind="leased", users=50),
-        "leased, for 100,000": quota.where(kind="leased", users=100_000),
+        "each one stored": quota.where(kind="exact", users=50),
+        "from a local allowance, for 50 users": quota.where(kind="leased", users=50),
+        "the same for 100,000": quota.where(kind="leased", users=100_000),
     }
     yield Measure("Quota checks a second", "checks_per_s", LIMITS, checks)
 

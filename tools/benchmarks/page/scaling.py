@@ -103,8 +103,8 @@ def traces(run: Selection) -> str:
     named_slots = run.benchmark("scaling").where(pool=None)
     rows = [[each.label, _count_losses(elastic, each), _count_losses(named_slots, each)] for each in TRACE_MEASURES]
     # Both pools get the same forecasts, so those results name no pool.
-    rows.append([FORECAST_ERROR.label, _count_losses(named_slots, FORECAST_ERROR), "The same"])
-    return table(["Measure", "The default pool", "A pool whose app names its slots"], rows)
+    rows.append([FORECAST_ERROR.label, _count_losses(named_slots, FORECAST_ERROR), "The same forecast"])
+    return table(["Measure", "The default pool", "A pool with fixed slots"], rows)
 
 
 def _count_losses(results: Selection, measure: TraceMeasure) -> str:
@@ -125,4 +125,4 @@ def _count_losses(results: Selection, measure: TraceMeasure) -> str:
         return f"As good or better on all {len(comparisons)} traces"
     worst = min(losses, key=lambda each: each.advantage or 0)
     count = f"**Worse on {len(losses)} of {len(comparisons)} traces**"
-    return f"{count}, at worst {cell(worst.ours)} against {cell(worst.theirs)}"
+    return f"{count}, at worst our {cell(worst.ours)} against {cell(worst.theirs)}"
