@@ -8,6 +8,7 @@ from typing import Any
 import psycopg
 import pytest
 
+from coordinator.common.model.errors import InvalidRequest
 from tests.support.apps.frameworks.threads import outline
 from tests.support.samples import read_samples
 from tests.support.servers.postgres import PostgresServer
@@ -170,7 +171,9 @@ async def test_a_graph_sends_only_after_a_yes_and_only_once() -> None:
     guide = load(file_of("../frameworks/langgraph.md") + failing_print)
     async with AppTester(guide["app"]) as tester:
         denied = await tester.start("chat", {"message": "Send it."}, user="ann")
-        await tester.signal(denied, tester.waits_for(denied)[0], "no, wrong address")
+        with pytest.raises(InvalidRequest, match="still open"):
+            await tester.signal(denied, tester.waits_for(denied)[0], "no, wrong address")
+        await tester.signal(denied, tester.waits_for(denied)[0], False)
         assert await tester.result(denied) == "Not sent."
 
         approved = await tester.start("chat", {"message": "Send it."}, user="ann", task_id="t")
