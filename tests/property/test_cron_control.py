@@ -51,8 +51,11 @@ def _worker_fault(harness: CronHarness, rng: random.Random, incarnations: dict[s
         harness.add_worker(worker, incarnation=str(incarnations[worker]))
 
 
-def _work(harness: CronHarness, rng: random.Random) -> None:
-    """Send worker reports for some dispatches and stop requests, including duplicate, late and failed ones."""
+def _work(harness: CronHarness, rng: random.Random, taken_back: set[tuple[int, int]]) -> None:
+    """Send worker reports for some dispatches and stop requests, including duplicate, late and failed ones.
+
+    Add the scheduled time and number of each attempt that is reported as stopped before its start to `taken_back`.
+    """
     for order in harness.orders[-20:]:
         if rng.random() < 0.5:
             harness.report(order.node_id, report_of(order.launch, LaunchState.RUNNING))
@@ -61,7 +64,10 @@ def _work(harness: CronHarness, rng: random.Random) -> None:
     for stop in harness.stops[-5:]:
         launch = LAUNCHES.of(harness.state).get((stop.job_id, stop.scheduled_at_ms))
         if launch is not None and rng.random() < 0.4:
-            told = report_of(replace(launch, attempt=stop.attempt), LaunchState.CANCELLED)
+            has_started = rng.random() < 0.5
+            if not has_started:
+                taken_back.add((stop.scheduled_at_ms, stop.attempt))
+            told = report_of(replace(launch, attempt=stop.attempt), LaunchState.CANCELLED, has_started=has_started)
             harness.report(stop.node_id, told)
     for worker in ("w1", "w2", "w3"):
         if harness.state.nodes[worker].is_serving and rng.random() < 0.5:
@@ -178,6 +184,7 @@ def test_every_second_has_exactly_one_record(
     harness = CronHarness(spec)
     incarnations = {"w1": 1, "w2": 1, "w3": 1}
     decided: list[WallMs] = []
+    taken_back: set[tuple[int, int]] = set()
 
     def on_changes(changes: tuple[Change, ...]) -> None:
         made = [change for change in changes if isinstance(change, LaunchChanged) and change.before is None]
@@ -208,7 +215,7 @@ def test_every_second_has_exactly_one_record(
         if harness.held and rng.random() < 0.1:
             harness.release(lose=True)
         _settle(harness)
-        _work(harness, rng)
+        _work(harness, rng, taken_back)
     _resume(harness)
     # With catch-up, due times may stay undecided while no worker is available.
     _bring_back(harness, incarnations)
@@ -221,4 +228,5 @@ def test_every_second_has_exactly_one_record(
     assert all(tokens[(order.launch.key, order.launch.attempt)] == order.node_id for order in harness.orders)
     _end_everything(harness, incarnations)
     if retry is RetryPolicy.NEVER:
-        assert all(order.launch.attempt == 1 for order in harness.orders)
+        repeated = [order.launch for order in harness.orders if order.launch.attempt > 1]
+        assert all((launch.scheduled_at_ms, launch.attempt - 1) in taken_back for launch in repeated)

@@ -254,12 +254,12 @@ class CronHarness:
         return LAUNCHES.of(self.state)[(job_id, WallMs(START_MS + second * 1_000))]
 
 
-def report_of(launch: Launch, state: LaunchState) -> session_pb2.LaunchReport:
+def report_of(launch: Launch, state: LaunchState, *, has_started: bool = True) -> session_pb2.LaunchReport:
     """Build a worker's report for a launch."""
     return session_pb2.LaunchReport(
         job_id=launch.job_id,
         scheduled_at_unix_ms=launch.scheduled_at_ms,
         attempt=launch.attempt,
         state=types_pb2.LaunchState.ValueType(state.value),
-        started_unix_ms=launch.scheduled_at_ms,
+        started_unix_ms=launch.scheduled_at_ms if has_started else 0,
     )

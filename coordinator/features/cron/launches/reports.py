@@ -57,15 +57,17 @@ class Report:
 
 
 def never_starts(launch: Launch, report: Report) -> bool:
-    """Return whether the attempt was declined, or was cancelled without a cancellation request.
+    """Return whether the attempt was declined, or was cancelled before its start without a request for that.
 
     The latter happens when the leader has recalled the attempt (commit_ahead.py). It also happens when a job is deleted
     and recreated before the launch is due. The old and new launches have the same token, so the stop for the old one
     also cancels the new one.
     """
     is_cancelled = report.message.state == types_pb2.LAUNCH_STATE_CANCELLED
+    # The leader may not have heard of the start yet, so the launch's state does not show that there was none.
+    has_started = report.message.started_unix_ms != 0
     is_unwanted = launch.state is LaunchState.COMMITTED and not launch.cancel_reason
-    return report.is_decline or (is_cancelled and is_unwanted)
+    return report.is_decline or (is_cancelled and is_unwanted and not has_started)
 
 
 def evaluate_report(launch: Launch | None, report: Report) -> str | None:

@@ -136,7 +136,7 @@ def test_pause_withdraws_launches_that_are_not_yet_due(everything: bool) -> None
     reason = _pause(harness, everything=everything)
     unconditional = [stop for stop in harness.stops if not stop.only_if_pending]
     assert unconditional == [StopLaunch("w1", "tick", harness.launch(2).scheduled_at_ms, 1, reason)]
-    harness.report("w1", report_of(harness.launch(2), LaunchState.CANCELLED))
+    harness.report("w1", report_of(harness.launch(2), LaunchState.CANCELLED, has_started=False))
     assert harness.event_log() == [(1, "COMMITTED"), (2, "CANCELLED")]
 
 
@@ -170,7 +170,7 @@ def test_recreated_job_keeps_its_first_scheduled_time() -> None:
     harness.accept(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(every_second())))
     harness.assign("tick", "w1", "w2")
     assert harness.launch(1).key == dropped.key
-    harness.report("w1", report_of(dropped, LaunchState.CANCELLED))
+    harness.report("w1", report_of(dropped, LaunchState.CANCELLED, has_started=False))
     assert [(order.node_id, order.launch.attempt) for order in harness.orders] == [("w1", 1), ("w1", 1), ("w2", 2)]
 
 
@@ -189,7 +189,7 @@ def test_an_edit_recalls_an_early_launch_and_loses_no_time(schedule: str) -> Non
     harness.advance(0.101)
     _edit(harness, schedule=schedule, command=("new",))
     assert harness.stops == [_recall_of(harness, "the job was changed")]
-    harness.report("w1", report_of(harness.launch(1), LaunchState.CANCELLED))
+    harness.report("w1", report_of(harness.launch(1), LaunchState.CANCELLED, has_started=False))
     [_, order] = harness.orders
     assert (order.spec.command, order.start_in_ms, order.launch.attempts_counted) == (("new",), 400, 1)
 
@@ -227,7 +227,7 @@ def test_a_pause_cancels_a_due_launch_that_is_still_held(everything: bool) -> No
     harness.advance(0.6)
     reason = _pause(harness, everything=everything)
     assert harness.stops == [_recall_of(harness, reason)]
-    harness.report("w1", report_of(harness.launch(1), LaunchState.CANCELLED))
+    harness.report("w1", report_of(harness.launch(1), LaunchState.CANCELLED, has_started=False))
     harness.advance(1.0)
     assert (harness.event_log(), len(harness.orders)) == ([(1, "CANCELLED")], 1)
 
@@ -255,9 +255,18 @@ def test_a_time_that_has_left_the_schedule_is_cancelled() -> None:
     harness.advance(0.2)
     _edit(harness, schedule="*/2 * * * * *")
     assert harness.launch(1).cancel_reason == "the schedule was changed"
-    harness.report("w1", report_of(harness.launch(1), LaunchState.CANCELLED))
+    harness.report("w1", report_of(harness.launch(1), LaunchState.CANCELLED, has_started=False))
     harness.advance(1.0)
     assert harness.event_log() == [(1, "CANCELLED"), (2, "COMMITTED")]
+
+
+def test_a_run_that_was_cancelled_after_its_start_is_not_repeated() -> None:
+    """The leader has not heard of the start. Somebody has cancelled the task that the run submitted."""
+    harness = leading()
+    harness.advance(1)
+    harness.report("w1", report_of(harness.launch(1), LaunchState.CANCELLED, has_started=True))
+    assert harness.launch(1).state is LaunchState.CANCELLED
+    assert all(order.launch.attempt == 1 for order in harness.orders)
 
 
 def test_an_early_launch_follows_its_job_to_a_new_owner() -> None:
@@ -268,7 +277,7 @@ def test_an_early_launch_follows_its_job_to_a_new_owner() -> None:
     assert harness.stops == []
     harness.assign("tick", "w2", "w1")
     assert harness.stops == [_recall_of(harness, "the job has moved")]
-    harness.report("w1", report_of(harness.launch(1), LaunchState.CANCELLED))
+    harness.report("w1", report_of(harness.launch(1), LaunchState.CANCELLED, has_started=False))
     assert [(order.node_id, order.start_in_ms) for order in harness.orders] == [("w1", 500), ("w2", 400)]
 
 
