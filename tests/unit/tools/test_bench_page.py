@@ -148,6 +148,14 @@ def test_only_a_whole_run_meets_the_objective_of_availability(
     assert cells in page_of(*counted, *not_counted, *counters)
 
 
+@pytest.mark.parametrize("bad", [0, 1])
+def test_the_objective_of_availability_admits_the_failures_that_it_does_not_count(bad: int) -> None:
+    counted = availability_of("haproxy", requests=30_000, bad_requests=1)
+    not_counted = availability_of("nginx", requests=3_000, bad_requests=bad)
+    is_admitted = "Through nginx or Traefik, some requests failed" in page_of(*counted, *not_counted)
+    assert is_admitted == bool(bad)
+
+
 def test_the_estimate_for_a_year_counts_every_fault_for_the_worse_caller() -> None:
     """A second for each of the 585 faults, and 393 s for the others, make 978 s. All their delays add 600 s."""
     results = []

@@ -16,7 +16,7 @@ def failures(run: Selection) -> str:
     if rows:
         parts.append(table(["What went wrong", "Count"], rows))
     if absent:
-        parts.append("These were counted too, and there were none:")
+        parts.append("These were counted, and there were none:")
         parts.append("\n".join(f"- {each}" for each in absent))
     return "\n\n".join(parts)
 
@@ -39,7 +39,7 @@ def _count(run: Selection) -> dict[str, float | None]:
         "failed requests, broken streams or lost tasks in deployments": total(
             "deploy", "failed_requests", "broken_streams", "lost"
         ),
-        "failed requests among 100 instances": fleet_total(run, "failed_requests"),
+        "failed requests among 100 instances that have CPU time": fleet_total(run, "failed_requests"),
         "failed requests or needless elections among 200 simulated shard workers": total(
             "scale", "failed_requests", "unplanned_elections", fleet="protocol"
         ),

@@ -98,6 +98,10 @@ def _availability(run: Selection) -> Finding:
         return Finding(NO_RESULT, Verdict.NOT_SHOWN, conditions)
 
     answered = availability.good_percent(bad=bad, total=requests)
+    bad_for_all_callers = results.total("bad_requests") or 0
+    if bad_for_all_callers > bad:
+        conditions += ". Through nginx or Traefik, some requests failed or were late"
+
     wrong_counts = results.values("ran_twice") + results.values("answered_but_not_stored")
     has_ended = bool(wrong_counts)
     bad_for_client = results.where(caller="client").total("bad_requests")

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from tools.benchmarks.page import targets
 from tools.benchmarks.page.peers import Comparison
 from tools.benchmarks.page.selection import Selection, add, difference, percent
-from tools.benchmarks.page.tables import NO_RESULT, cell, cells, table
+from tools.benchmarks.page.tables import NO_RESULT, ZERO, cell, cells, table
 from tools.benchmarks.result import OURS
 
 LOAD_LABELS = {"chat": "Chat", "compute": "Tasks that compute"}
@@ -32,6 +32,7 @@ def fleets(run: Selection) -> str:
     fleet = run.benchmark("fleet")
     slowest_ms = [fleet.value("request_ms_max", phase=phase) for phase in JUDGED_PHASES]
     recoveries_s = [fleet.value("recovery_s", phase=phase) for phase in STARVED_PHASES]
+    starved_failures = [fleet.value("failed_requests", phase=phase) for phase in STARVED_PHASES]
     leader_percents = [
         fleet.value("leader_cpu", phase="steady"),
         run.benchmark("scale").value("leader_cpu", fleet="protocol", workers=200),
@@ -39,6 +40,7 @@ def fleets(run: Selection) -> str:
     rows = [
         ["The slowest request, whose task takes 1,000 ms (no fault / kills / ten restarts), ms", cells(slowest_ms)],
         ["Recovery from 30 s with almost no CPU time (for the instances / all daemons), s", cells(recoveries_s)],
+        ["Requests that failed meanwhile (for the instances / all daemons)", cells(starved_failures, ZERO)],
         ["The leader's CPU use (100 instances / 200 simulated shard workers), % of a core", cells(leader_percents)],
     ]
     return table(["Measure", "Result"], rows)
