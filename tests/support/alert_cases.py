@@ -49,6 +49,7 @@ CASES = [
     Case("shards_unavailable", "cluster", "shards_unavailable", 0, 1, 1, "critical", PAGE),
     Case("cron_runs_missed", "cluster", "cron_missed", 0, 1, 0, "warning", WARN),
     Case("backup_too_old", "cluster", "backup_overdue", 0, 1, 15, "warning", WARN),
+    Case("cron_jobs_failing", "cluster", "cron_failing", 0, 1, 0, "warning", WARN),
     Case("cron_jobs_stalled", "cluster", "cron_stalled", 0, 1, 5, "warning", WARN),
     Case("users_near_limit", "cluster", "users_near_limit", 0, 1, 5, "warning", WARN),
     Case("budget_nearly_spent", "cluster", "budget_percent", 79, 80, 0, "warning", WARN),

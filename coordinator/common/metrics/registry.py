@@ -224,6 +224,7 @@ METRICS: dict[str, Metric] = {
         ("master_disk_percent", "%", "max", "Space used on the fullest file system of a master's data directory."),
         ("cron_missed", "", "sum", "Cron launches that were missed in the last ten minutes."),
         ("cron_stalled", "", "sum", "Unpaused cron jobs that no worker can run."),
+        ("cron_failing", "", "sum", "Unpaused cron jobs whose latest run failed, timed out or was lost."),
         ("backup_age", "ms", "max", "Time since the newest complete scheduled backup began."),
         ("backup_overdue", "", "max", "1 if no complete backup is younger than 1.5 times backup.interval_s."),
     ),

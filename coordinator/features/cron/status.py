@@ -11,7 +11,7 @@ from coordinator.common.model.formatting import format_duration, format_names
 from coordinator.core.machine.state import State
 from coordinator.core.placement.projection import is_draining
 from coordinator.features.cron.machine.tables import JOBS, LAUNCH_COUNTS, LAUNCH_TIMES, LAUNCHES
-from coordinator.features.cron.model import CronJob, LaunchState
+from coordinator.features.cron.model import LaunchState
 from coordinator.features.cron.schedule.parser import format_wall
 from coordinator.features.tasks.catalog import PIPELINES, TASKS
 
@@ -20,11 +20,11 @@ TIME_AHEAD_MS = 5_000
 
 Log time never decreases, so such a gap means that a clock was set back.
 """
-_FAILURE_STATES = (LaunchState.FAILED, LaunchState.TIMED_OUT, LaunchState.LOST, LaunchState.MISSED)
+_FAILURE_STATES = (LaunchState.FAILED, LaunchState.TIMED_OUT, LaunchState.LOST)
 
 
 def problems(state: State, now_ms: WallMs) -> list[str]:
-    """Return warnings about unowned jobs, blocked drains, and schedules that cannot launch."""
+    """Return warnings about unowned and failing jobs, blocked drains, and schedules that cannot launch."""
     found = []
     orphans = sorted(job.id for job in JOBS.of(state).values() if not job.owner)
     if orphans:
@@ -35,11 +35,11 @@ def problems(state: State, now_ms: WallMs) -> list[str]:
     submitted = {job.spec.task for job in JOBS.of(state).values() if not job.paused}
     if unknown := sorted(submitted - defined):
         found.append(f"cron jobs submit unknown tasks: {format_names(unknown)}; see `clusterctl tasks catalog`")
-    failed = sorted(job.id for job in JOBS.of(state).values() if job.spec.task in defined and _task_failed(state, job))
+    failed = failing_jobs(state)
     if failed:
         found.append(
-            f"the latest run of cron jobs that submit a task has failed: {format_names(failed)}; see `clusterctl cron "
-            f"history {failed[0]}`, fix the cause, and run `clusterctl cron trigger {failed[0]}`"
+            f"cron jobs whose latest run did not succeed: {format_names(failed)}; see `clusterctl cron history "
+            f"{failed[0]}`, fix the cause, and run `clusterctl cron trigger {failed[0]}`"
         )
     if JOBS.of(state) and state.time_ms - now_ms > TIME_AHEAD_MS:
         found.append(
@@ -96,25 +96,20 @@ def fill_nodes(views: Sequence[cluster_pb2.NodeView], state: State) -> None:
 
 def health(state: State) -> dict[str, dict[str, int]]:
     """Count the jobs that have an owner, and those of them that are not failing."""
-    owned = [job.id for job in JOBS.of(state).values() if job.owner]
-    return {"loops": {"running": len(owned), "healthy": sum(not _is_failing(state, job_id) for job_id in owned)}}
+    owned = {job.id for job in JOBS.of(state).values() if job.owner}
+    return {"loops": {"running": len(owned), "healthy": len(owned.difference(failing_jobs(state)))}}
 
 
-def _is_failing(state: State, job_id: str) -> bool:
-    """Return whether the job's latest ended launch failed or was missed."""
-    return _last_outcome(state, job_id) in _FAILURE_STATES
+def failing_jobs(state: State) -> list[str]:
+    """Return the sorted ids of the unpaused jobs whose latest run failed, timed out or was lost."""
+    unpaused = (job.id for job in JOBS.of(state).values() if not job.paused)
+    return sorted(job_id for job_id in unpaused if _latest_result(state, job_id) in _FAILURE_STATES)
 
 
-def _task_failed(state: State, job: CronJob) -> bool:
-    """Return whether an active job submits a task, and its latest launch failed. A refusal leaves no dead letter."""
-    submits_task = bool(job.spec.task) and not job.spec.fan_out
-    return submits_task and not job.paused and _last_outcome(state, job.id) is LaunchState.FAILED
-
-
-def _last_outcome(state: State, job_id: str) -> LaunchState | None:
-    """Return the state of the job's latest launch that has ended, if any."""
+def _latest_result(state: State, job_id: str) -> LaunchState | None:
+    """Return how the job's latest run has ended. A time that was skipped, missed or cancelled does not hide it."""
     for scheduled_at_ms in reversed(LAUNCH_TIMES.of(state).get(job_id, ())):
         launch = LAUNCHES.of(state)[(job_id, scheduled_at_ms)]
-        if launch.state.has_ended:
+        if launch.state is LaunchState.SUCCEEDED or launch.state in _FAILURE_STATES:
             return launch.state
     return None

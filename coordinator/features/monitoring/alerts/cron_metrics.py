@@ -12,6 +12,7 @@ from coordinator.core.serving import Master
 from coordinator.features.cron.launches.job_workers import serving_workers
 from coordinator.features.cron.machine.tables import JOBS, LaunchChanged
 from coordinator.features.cron.model import LaunchState
+from coordinator.features.cron.status import failing_jobs
 from coordinator.features.monitoring.monitor import Monitor
 
 WINDOW_S = 600
@@ -42,10 +43,15 @@ class MissedLaunches:
 
 
 async def publish_cron_metrics(master: Master) -> None:
-    """Keep `cron_missed` and `cron_stalled` current until cancelled."""
+    """Keep `cron_missed`, `cron_stalled` and `cron_failing` current until cancelled."""
     while True:
         state = await master.read(CONSISTENCY_STALE, None)
         jobs = () if state.settings.is_cron_stopped else JOBS.of(state).values()
         stalled = sum(not (job.paused or serving_workers(state, job)) for job in jobs)
-        master.shared(Monitor).publish(CLUSTER, cron_missed=master.shared(MissedLaunches).count(), cron_stalled=stalled)
+        master.shared(Monitor).publish(
+            CLUSTER,
+            cron_missed=master.shared(MissedLaunches).count(),
+            cron_stalled=stalled,
+            cron_failing=len(failing_jobs(state)),
+        )
         await asyncio.sleep(master.config.monitoring.interval_s)
