@@ -24,7 +24,6 @@ from worker_agent.tasks.assembly import TaskParts, create_task_hooks, import_gat
 
 HANDOFF_TIMEOUT_S = 1.0
 """How long shutdown waits for primaries to finish their in-flight writes."""
-SHUTDOWN_REASON = "the worker agent is shutting down"
 
 _log = logging.getLogger(__name__)
 
@@ -118,9 +117,10 @@ class WorkerAgent:
         """Finish or hand over the work, and say Goodbye to the leader."""
         _log.info("stopping: %s", self._stop_reason)
         await self._server.mark_not_serving()
-        # Stop the runs before sending Goodbye, which allows the leader to restart them elsewhere.
-        self._cluster.launcher.decline_all(SHUTDOWN_REASON)
-        await asyncio.gather(self._cluster.launcher.stop_all(SHUTDOWN_REASON), self._tasks.drain(self._step_grace_s))
+        launcher = self._cluster.launcher
+        await asyncio.gather(launcher.drain(self._step_grace_s), self._tasks.drain(self._step_grace_s))
+        # Stop the remaining runs before sending Goodbye, which allows the leader to restart them elsewhere.
+        await asyncio.gather(launcher.stop_all(), self._tasks.close_gateway(self._step_grace_s))
         await self._cluster.shards.hand_off(HANDOFF_TIMEOUT_S)
         self._cluster.driver.stop(self._stop_reason)
 
@@ -166,7 +166,7 @@ class WorkerAgent:
         return self._cluster.node.http_address
 
     def request_stop(self, reason: str, *, is_hurried: bool = False) -> None:
-        """Request a graceful shutdown. A hurried one gives steps at most `stop_grace_s`. Idempotent."""
+        """Request a graceful shutdown. A hurried one gives steps and runs at most `stop_grace_s`. Idempotent."""
         if not self._stopping.is_set():
             if is_hurried:
                 self._step_grace_s = min(self._step_grace_s, self._settings.stop_grace_s)

@@ -283,7 +283,7 @@ LaunchState: TypeAlias = Literal[
 - `"succeeded"`: It ended with exit status 0.
 - `"failed"`: It ended with another exit status, or could not be started.
 - `"timed_out"`: It was stopped after its timeout.
-- `"lost"`: Its worker was lost and no attempt was left.
+- `"lost"`: Its worker was lost or shut down, and no attempt was left.
 - `"missed"`: It could not be started in time.
 - `"skipped"`: It did not run because of a policy, a pause or a schedule change.
 - `"waiting"`: It is committed and waiting for an earlier run, a retry backoff, a catch-up, or a free worker
@@ -358,6 +358,9 @@ class Launch(Record, proto="types.Launch"):
     """Why cancellation was requested; empty if it was not."""
     earlier_attempts: Sequence[LaunchAttempt] = field(default_factory=list)
     """Previous attempts, excluding declined ones."""
+    timeout_without_lease_s: float = 0.0
+    """If no retry can follow this attempt, its timeout: it may run for that long even without its worker's lease.
+    0 if it is stopped when that lease ends."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1857,6 +1860,8 @@ class Node(Record, proto="types.Node"):
     changes."""
     is_new: bool = False
     """It has never been admitted."""
+    is_stopping: bool = False
+    """It has begun a planned stop: it finishes its work, and takes no new cron launch."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1977,6 +1982,8 @@ class NodeMetrics(Record, proto="session.NodeMetrics"):
     """Its service or node is in Consul's maintenance mode."""
     refuses_turns: bool = False
     """Its dispatcher has just refused turns because of overload, other than those of a user who floods it."""
+    is_stopping: bool = False
+    """It has begun a planned stop."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -63,6 +63,7 @@ def test_simulation_covers_the_intended_scenarios() -> None:
     wanted = [f"leader killed at {moment}" for moment in LEADER_MOMENTS]
     wanted += [f"worker killed at {moment}" for moment in WORKER_MOMENTS]
     faults = ("partition", "leader_alone", "paused_worker", "clock", "masters_gone", "workers_gone", "lossy_log")
+    wanted += ["set_node_stopping", "stopped by a shutdown", "started without need of the lease"]
     wanted += [f"fault {name}" for name in faults]
     ends = ("SUCCEEDED", "FAILED", "TIMED_OUT", "LOST", "MISSED", "SKIPPED", "CANCELLED")
     wanted += [f"ended {state}" for state in ends]
@@ -218,6 +219,16 @@ def _lose_by_suspicion(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tracker, "lost_reason", lost_reason)
 
 
+def _lose_at_the_end_of_the_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Treat every run of a failed worker as lost, even one that goes on without the lease."""
+    monkeypatch.setattr(tracker, "may_run_until", lambda *arguments: None)
+
+
+def _retry_in_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a pause withdraw nothing that the leader has dispatched."""
+    monkeypatch.setattr(tracker, "_may_be_withdrawn", lambda launch: False)
+
+
 def _begin_all(monkeypatch: pytest.MonkeyPatch) -> None:
     """Start every waiting launch, even while another one runs."""
 
@@ -317,6 +328,17 @@ WITHOUT = {
         kinds=("partition", "paused_worker"),
         switch_off=_ignore_heartbeats,
         seeds=30,
+    ),
+    "a_last_attempt_counts_until_its_timeout": Row(
+        findings=("still runs when",),
+        kinds=("partition", "paused_worker"),
+        jobs=_never,
+        switch_off=_lose_at_the_end_of_the_lease,
+    ),
+    "no_first_start_after_a_pause": Row(
+        findings=("starts for the first time after its pause",),
+        kinds=("operator",),
+        switch_off=_retry_in_pauses,
     ),
     "lost_only_without_lease": Row(
         findings=("still runs when",),

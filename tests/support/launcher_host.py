@@ -1,4 +1,6 @@
-"""A launcher process for tests to kill: `python -m tests.support.launcher_host DIRECTORY LEASE_S GRACE_S`.
+"""A launcher process for tests to kill.
+
+    python -m tests.support.launcher_host DIRECTORY LEASE_S GRACE_S TIMEOUT_WITHOUT_LEASE_S
 
 It starts one run that spawns a child, then prints `RUN CHILD WATCHDOG LEASE_END`: three process IDs and the time its
 lease ends. A line on standard input stops it cleanly.
@@ -27,15 +29,20 @@ while True: time.sleep(1)
 """A program that ignores SIGTERM and starts its child in a separate session."""
 
 
-def order() -> session_pb2.LaunchDispatch:
-    """Build the dispatch that runs TREE."""
-    return session_pb2.LaunchDispatch(
-        launch=types_pb2.Launch(job_id=KEY.job_id, scheduled_at_unix_ms=KEY.scheduled_at_ms, attempt=KEY.attempt),
-        spec=types_pb2.CronJobSpec(id=KEY.job_id, command=[sys.executable, "-S", "-c", TREE], timeout_s=600.0),
+def order(timeout_without_lease_s: float) -> session_pb2.LaunchDispatch:
+    """Build the dispatch that runs TREE. With 0, the run needs the lease."""
+    launch = types_pb2.Launch(
+        job_id=KEY.job_id,
+        scheduled_at_unix_ms=KEY.scheduled_at_ms,
+        attempt=KEY.attempt,
+        timeout_without_lease_s=timeout_without_lease_s,
     )
+    command = [sys.executable, "-S", "-c", TREE]
+    spec = types_pb2.CronJobSpec(id=KEY.job_id, command=command, timeout_s=timeout_without_lease_s or 600.0)
+    return session_pb2.LaunchDispatch(launch=launch, spec=spec)
 
 
-async def main(directory: Path, lease_s: float, grace_s: float) -> None:
+async def main(directory: Path, lease_s: float, grace_s: float, timeout_without_lease_s: float) -> None:
     """Run until a line arrives on standard input."""
     clock = SystemClock()
     launcher = Launcher(directory, WorkerSettings(id="w1"), "w1", clock, lambda report: None, lease_grace_s=grace_s)
@@ -44,7 +51,7 @@ async def main(directory: Path, lease_s: float, grace_s: float) -> None:
     # Set the lease repeatedly, as the agent does. The latest value applies.
     launcher.set_lease_end(clock.monotonic())
     launcher.set_lease_end(lease_end)
-    await launcher.launch(order())
+    await launcher.launch(order(timeout_without_lease_s))
     async for piece in launcher.outputs.read(KEY, 0, follow=True):
         process_id = launcher.watchdog.process_id
         sys.stdout.write(f"{piece.data.decode().strip()} {process_id} {lease_end!r}\n")
@@ -55,4 +62,4 @@ async def main(directory: Path, lease_s: float, grace_s: float) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main(Path(sys.argv[1]), float(sys.argv[2]), float(sys.argv[3])))
+    asyncio.run(main(Path(sys.argv[1]), *map(float, sys.argv[2:])))

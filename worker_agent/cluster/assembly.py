@@ -188,6 +188,7 @@ class ClusterParts:
         metrics.write_ms = self.state.core.write_times.mean_ms(now_s)
         metrics.rejected_per_s = self.state.core.admission.rejected.per_s(now_s)
         metrics.running_launches = self.launcher.running
+        metrics.is_stopping = self.launcher.is_draining
         metrics.is_in_maintenance = self.discovery.is_in_maintenance
         metrics.certificate_expires_unix_ms = context.certificate_expires_ms
         metrics.confinement_gaps.extend(context.confinement.gaps)

@@ -210,6 +210,9 @@ class TaskParts:
         if self.executor:
             leaving.append(self.executor.drain(step_grace_s))
         await asyncio.gather(*leaving)
+
+    async def close_gateway(self, step_grace_s: float) -> None:
+        """Close the gateway after `drain`, together with the machine's other workers that are stopping."""
         if self._tasks_ended:
             await self._tasks_ended.arrive(step_grace_s)
         if self._gateway:

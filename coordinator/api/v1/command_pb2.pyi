@@ -121,6 +121,7 @@ class Command(_message.Message):
     LEAVE_NODE_FIELD_NUMBER: _builtins.int
     REMOVE_NODE_FIELD_NUMBER: _builtins.int
     SET_NODE_SLOW_FIELD_NUMBER: _builtins.int
+    SET_NODE_STOPPING_FIELD_NUMBER: _builtins.int
     SET_POLICY_FIELD_NUMBER: _builtins.int
     ASSIGN_SHARDS_FIELD_NUMBER: _builtins.int
     START_MOVE_FIELD_NUMBER: _builtins.int
@@ -248,6 +249,10 @@ class Command(_message.Message):
     @_builtins.property
     def set_node_slow(self) -> Global___SetNodeSlow:
         """Marks a worker as much slower than its peers, or clears the mark."""
+
+    @_builtins.property
+    def set_node_stopping(self) -> Global___SetNodeStopping:
+        """Records that a worker has begun a planned stop. Since cluster version 2."""
 
     @_builtins.property
     def set_policy(self) -> _policy_pb2.AppliedPolicy:
@@ -517,6 +522,7 @@ class Command(_message.Message):
         leave_node: Global___LeaveNode | None = ...,
         remove_node: Global___RemoveNode | None = ...,
         set_node_slow: Global___SetNodeSlow | None = ...,
+        set_node_stopping: Global___SetNodeStopping | None = ...,
         set_policy: _policy_pb2.AppliedPolicy | None = ...,
         assign_shards: Global___AssignShards | None = ...,
         start_move: Global___StartMove | None = ...,
@@ -580,11 +586,11 @@ class Command(_message.Message):
         set_members: Global___SetMembers | None = ...,
         set_cluster_version: Global___SetClusterVersion | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "add_release", b"add_release", "add_secrets_key", b"add_secrets_key", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "change_alert_rules", b"change_alert_rules", "change_settings", b"change_settings", "clear_shard_worker_start", b"clear_shard_worker_start", "commit_launch", b"commit_launch", "create_join_token", b"create_join_token", "create_silence", b"create_silence", "create_token", b"create_token", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_definitions", b"delete_definitions", "delete_job", b"delete_job", "delete_pool_scale", b"delete_pool_scale", "delete_silence", b"delete_silence", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "enrol_node", b"enrol_node", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "origin", b"origin", "promote_replica", b"promote_replica", "queue_notification", b"queue_notification", "record_delivery", b"record_delivery", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_app", b"register_app", "register_node", b"register_node", "release_shard", b"release_shard", "remediate", b"remediate", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "replace_instance", b"replace_instance", "report_shard_worker_start", b"report_shard_worker_start", "reset_watermark", b"reset_watermark", "revoke_certificates", b"revoke_certificates", "revoke_join_token", b"revoke_join_token", "revoke_token", b"revoke_token", "scale_pool", b"scale_pool", "set_bottleneck", b"set_bottleneck", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_members", b"set_members", "set_node_slow", b"set_node_slow", "set_node_weight", b"set_node_weight", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_scaling_paused", b"set_scaling_paused", "set_trust_bundle", b"set_trust_bundle", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "start_moves", b"start_moves", "start_shard_worker", b"start_shard_worker", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node", "update_alerts", b"update_alerts", "update_cluster_keys", b"update_cluster_keys", "update_instances", b"update_instances"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "add_release", b"add_release", "add_secrets_key", b"add_secrets_key", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "change_alert_rules", b"change_alert_rules", "change_settings", b"change_settings", "clear_shard_worker_start", b"clear_shard_worker_start", "commit_launch", b"commit_launch", "create_join_token", b"create_join_token", "create_silence", b"create_silence", "create_token", b"create_token", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_definitions", b"delete_definitions", "delete_job", b"delete_job", "delete_pool_scale", b"delete_pool_scale", "delete_silence", b"delete_silence", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "enrol_node", b"enrol_node", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "origin", b"origin", "promote_replica", b"promote_replica", "queue_notification", b"queue_notification", "record_delivery", b"record_delivery", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_app", b"register_app", "register_node", b"register_node", "release_shard", b"release_shard", "remediate", b"remediate", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "replace_instance", b"replace_instance", "report_shard_worker_start", b"report_shard_worker_start", "reset_watermark", b"reset_watermark", "revoke_certificates", b"revoke_certificates", "revoke_join_token", b"revoke_join_token", "revoke_token", b"revoke_token", "scale_pool", b"scale_pool", "set_bottleneck", b"set_bottleneck", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_members", b"set_members", "set_node_slow", b"set_node_slow", "set_node_stopping", b"set_node_stopping", "set_node_weight", b"set_node_weight", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_scaling_paused", b"set_scaling_paused", "set_trust_bundle", b"set_trust_bundle", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "start_moves", b"start_moves", "start_shard_worker", b"start_shard_worker", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node", "update_alerts", b"update_alerts", "update_cluster_keys", b"update_cluster_keys", "update_instances", b"update_instances"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "add_release", b"add_release", "add_secrets_key", b"add_secrets_key", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "cause", b"cause", "change_alert_rules", b"change_alert_rules", "change_settings", b"change_settings", "clear_shard_worker_start", b"clear_shard_worker_start", "commit_launch", b"commit_launch", "create_join_token", b"create_join_token", "create_silence", b"create_silence", "create_token", b"create_token", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_definitions", b"delete_definitions", "delete_job", b"delete_job", "delete_pool_scale", b"delete_pool_scale", "delete_silence", b"delete_silence", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "enrol_node", b"enrol_node", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "origin", b"origin", "promote_replica", b"promote_replica", "queue_notification", b"queue_notification", "record_delivery", b"record_delivery", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_app", b"register_app", "register_node", b"register_node", "release_shard", b"release_shard", "remediate", b"remediate", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "replace_instance", b"replace_instance", "report_shard_worker_start", b"report_shard_worker_start", "request_id", b"request_id", "reset_watermark", b"reset_watermark", "revoke_certificates", b"revoke_certificates", "revoke_join_token", b"revoke_join_token", "revoke_token", b"revoke_token", "scale_pool", b"scale_pool", "set_bottleneck", b"set_bottleneck", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_members", b"set_members", "set_node_slow", b"set_node_slow", "set_node_weight", b"set_node_weight", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_scaling_paused", b"set_scaling_paused", "set_trust_bundle", b"set_trust_bundle", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "start_moves", b"start_moves", "start_shard_worker", b"start_shard_worker", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node", "update_alerts", b"update_alerts", "update_cluster_keys", b"update_cluster_keys", "update_instances", b"update_instances"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "add_release", b"add_release", "add_secrets_key", b"add_secrets_key", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "cause", b"cause", "change_alert_rules", b"change_alert_rules", "change_settings", b"change_settings", "clear_shard_worker_start", b"clear_shard_worker_start", "commit_launch", b"commit_launch", "create_join_token", b"create_join_token", "create_silence", b"create_silence", "create_token", b"create_token", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_definitions", b"delete_definitions", "delete_job", b"delete_job", "delete_pool_scale", b"delete_pool_scale", "delete_silence", b"delete_silence", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "enrol_node", b"enrol_node", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "origin", b"origin", "promote_replica", b"promote_replica", "queue_notification", b"queue_notification", "record_delivery", b"record_delivery", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_app", b"register_app", "register_node", b"register_node", "release_shard", b"release_shard", "remediate", b"remediate", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "replace_instance", b"replace_instance", "report_shard_worker_start", b"report_shard_worker_start", "request_id", b"request_id", "reset_watermark", b"reset_watermark", "revoke_certificates", b"revoke_certificates", "revoke_join_token", b"revoke_join_token", "revoke_token", b"revoke_token", "scale_pool", b"scale_pool", "set_bottleneck", b"set_bottleneck", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_members", b"set_members", "set_node_slow", b"set_node_slow", "set_node_stopping", b"set_node_stopping", "set_node_weight", b"set_node_weight", "set_policy", b"set_policy", "set_quota", b"set_quota", "set_scaling_paused", b"set_scaling_paused", "set_trust_bundle", b"set_trust_bundle", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "start_moves", b"start_moves", "start_shard_worker", b"start_shard_worker", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node", "update_alerts", b"update_alerts", "update_cluster_keys", b"update_cluster_keys", "update_instances", b"update_instances"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["bootstrap_cluster", "change_settings", "barrier", "batch", "register_node", "activate_node", "suspect_node", "expire_node", "drain_node", "undrain_node", "set_node_weight", "leave_node", "remove_node", "set_node_slow", "set_policy", "assign_shards", "start_move", "start_moves", "promote_replica", "cut_over", "remove_replica", "abort_move", "split_shard", "merge_shards", "initialize_shards", "drop_replica", "release_shard", "finish_split_merge", "recover_shard", "record_forks", "finish_restore", "apply_job", "delete_job", "set_job_paused", "assign_jobs", "commit_launch", "record_no_launch", "start_launch", "finish_launch", "lose_launch", "assign_launch", "cancel_launch", "decline_launch", "reset_watermark", "create_join_token", "revoke_join_token", "enrol_node", "revoke_certificates", "set_trust_bundle", "update_cluster_keys", "add_release", "add_secrets_key", "update_instances", "replace_instance", "create_token", "revoke_token", "set_quota", "change_alert_rules", "update_alerts", "queue_notification", "record_delivery", "create_silence", "delete_silence", "register_app", "delete_definitions", "set_bottleneck", "remediate", "scale_pool", "set_scaling_paused", "delete_pool_scale", "start_shard_worker", "report_shard_worker_start", "clear_shard_worker_start", "admit_master", "set_members", "set_cluster_version"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["bootstrap_cluster", "change_settings", "barrier", "batch", "register_node", "activate_node", "suspect_node", "expire_node", "drain_node", "undrain_node", "set_node_weight", "leave_node", "remove_node", "set_node_slow", "set_node_stopping", "set_policy", "assign_shards", "start_move", "start_moves", "promote_replica", "cut_over", "remove_replica", "abort_move", "split_shard", "merge_shards", "initialize_shards", "drop_replica", "release_shard", "finish_split_merge", "recover_shard", "record_forks", "finish_restore", "apply_job", "delete_job", "set_job_paused", "assign_jobs", "commit_launch", "record_no_launch", "start_launch", "finish_launch", "lose_launch", "assign_launch", "cancel_launch", "decline_launch", "reset_watermark", "create_join_token", "revoke_join_token", "enrol_node", "revoke_certificates", "set_trust_bundle", "update_cluster_keys", "add_release", "add_secrets_key", "update_instances", "replace_instance", "create_token", "revoke_token", "set_quota", "change_alert_rules", "update_alerts", "queue_notification", "record_delivery", "create_silence", "delete_silence", "register_app", "delete_definitions", "set_bottleneck", "remediate", "scale_pool", "set_scaling_paused", "delete_pool_scale", "start_shard_worker", "report_shard_worker_start", "clear_shard_worker_start", "admit_master", "set_members", "set_cluster_version"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
@@ -1108,6 +1114,32 @@ class SetNodeSlow(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetNodeSlow: _TypeAlias = SetNodeSlow  # noqa: Y015
+
+@_typing.final
+class SetNodeStopping(_message.Message):
+    """Records that a worker has begun a planned stop, so that its cron jobs move to their standbys."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The worker."""
+    incarnation: _builtins.str
+    """The process that is stopping."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        incarnation: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incarnation", b"incarnation", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetNodeStopping: _TypeAlias = SetNodeStopping  # noqa: Y015
 
 @_typing.final
 class LeaveNode(_message.Message):
@@ -1938,7 +1970,7 @@ class FinishLaunch(_message.Message):
     attempt: _builtins.int
     """Refused unless this is the current attempt."""
     state: _types_pb2.LaunchState.ValueType
-    """SUCCEEDED, FAILED, TIMED_OUT or CANCELLED."""
+    """SUCCEEDED, FAILED, TIMED_OUT or CANCELLED. Since cluster version 2, also LOST for a run that a shutdown stopped."""
     reason: _builtins.str
     """Human-readable reason."""
     started_unix_ms: _builtins.int
@@ -1950,7 +1982,7 @@ class FinishLaunch(_message.Message):
     output: _builtins.bytes
     """The tail of its output; bounded."""
     retry_at_unix_ms: _builtins.int
-    """FAILED and TIMED_OUT: when the next attempt may begin; 0 to end the launch."""
+    """FAILED, TIMED_OUT and LOST: when the next attempt may begin; 0 to end the launch."""
     def __init__(
         self,
         *,

@@ -672,6 +672,7 @@ class NodeMetrics(_message.Message):
     PROBE_LATENESS_MS_FIELD_NUMBER: _builtins.int
     IS_IN_MAINTENANCE_FIELD_NUMBER: _builtins.int
     REFUSES_TURNS_FIELD_NUMBER: _builtins.int
+    IS_STOPPING_FIELD_NUMBER: _builtins.int
     cpu_percent: _builtins.float
     """CPU utilization of the host or of the worker's cgroup limit, whichever is higher, 0 to 100."""
     memory_percent: _builtins.float
@@ -728,6 +729,8 @@ class NodeMetrics(_message.Message):
     """Its service or node is in Consul's maintenance mode."""
     refuses_turns: _builtins.bool
     """Its dispatcher has just refused turns because of overload, other than those of a user who floods it."""
+    is_stopping: _builtins.bool
+    """It has begun a planned stop."""
     @_builtins.property
     def utilization(self) -> Global___Utilization:
         """The measure of its load."""
@@ -809,10 +812,11 @@ class NodeMetrics(_message.Message):
         probe_lateness_ms: _builtins.float = ...,
         is_in_maintenance: _builtins.bool = ...,
         refuses_turns: _builtins.bool = ...,
+        is_stopping: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["app_report", b"app_report", "utilization", b"utilization"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "app_error", b"app_error", "app_report", b"app_report", "block_note", b"block_note", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_level", b"disk_level", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "is_in_maintenance", b"is_in_maintenance", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "peer_address", b"peer_address", "probe_lateness_ms", b"probe_lateness_ms", "refuses_turns", b"refuses_turns", "rejected_per_s", b"rejected_per_s", "relayed_peers", b"relayed_peers", "resident_memory_bytes", b"resident_memory_bytes", "round_trips_ms", b"round_trips_ms", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "slowdown", b"slowdown", "source_problems", b"source_problems", "sync_ms", b"sync_ms", "unreachable_peer_ports", b"unreachable_peer_ports", "unreachable_peers", b"unreachable_peers", "unserved_ms", b"unserved_ms", "unwritable_shards", b"unwritable_shards", "utilization", b"utilization", "write_ms", b"write_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "app_error", b"app_error", "app_report", b"app_report", "block_note", b"block_note", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_level", b"disk_level", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "is_in_maintenance", b"is_in_maintenance", "is_stopping", b"is_stopping", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "peer_address", b"peer_address", "probe_lateness_ms", b"probe_lateness_ms", "refuses_turns", b"refuses_turns", "rejected_per_s", b"rejected_per_s", "relayed_peers", b"relayed_peers", "resident_memory_bytes", b"resident_memory_bytes", "round_trips_ms", b"round_trips_ms", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "slowdown", b"slowdown", "source_problems", b"source_problems", "sync_ms", b"sync_ms", "unreachable_peer_ports", b"unreachable_peer_ports", "unreachable_peers", b"unreachable_peers", "unserved_ms", b"unserved_ms", "unwritable_shards", b"unwritable_shards", "utilization", b"utilization", "write_ms", b"write_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1409,8 +1413,8 @@ class LaunchReport(_message.Message):
     attempt: _builtins.int
     """The attempt."""
     state: _types_pb2.LaunchState.ValueType
-    """RUNNING, SUCCEEDED, FAILED, TIMED_OUT or CANCELLED; unset if declined. LOST means that a previous agent process
-    started the attempt: it is no longer running, and its result is unknown.
+    """RUNNING, SUCCEEDED, FAILED, TIMED_OUT or CANCELLED; unset if declined. LOST with a start time means that a shutdown
+    stopped the run. LOST without one means that the attempt is no longer running, and that its result is unknown.
     """
     reason: _builtins.str
     """Human-readable reason."""

@@ -252,7 +252,7 @@ class _LaunchStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LaunchSta
     LAUNCH_STATE_TIMED_OUT: _LaunchState.ValueType  # 5
     """It was stopped after its timeout."""
     LAUNCH_STATE_LOST: _LaunchState.ValueType  # 6
-    """Its worker was lost and no attempt was left."""
+    """Its worker was lost or shut down, and no attempt was left."""
     LAUNCH_STATE_MISSED: _LaunchState.ValueType  # 7
     """It could not be started in time."""
     LAUNCH_STATE_SKIPPED: _LaunchState.ValueType  # 8
@@ -278,7 +278,7 @@ LAUNCH_STATE_FAILED: LaunchState.ValueType  # 4
 LAUNCH_STATE_TIMED_OUT: LaunchState.ValueType  # 5
 """It was stopped after its timeout."""
 LAUNCH_STATE_LOST: LaunchState.ValueType  # 6
-"""Its worker was lost and no attempt was left."""
+"""Its worker was lost or shut down, and no attempt was left."""
 LAUNCH_STATE_MISSED: LaunchState.ValueType  # 7
 """It could not be started in time."""
 LAUNCH_STATE_SKIPPED: LaunchState.ValueType  # 8
@@ -361,6 +361,7 @@ class Node(_message.Message):
     SLOW_COUNT_FIELD_NUMBER: _builtins.int
     FIRST_WORKER_FIELD_NUMBER: _builtins.int
     IS_NEW_FIELD_NUMBER: _builtins.int
+    IS_STOPPING_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique name of the worker, for example "w1"."""
     zone: _builtins.str
@@ -403,6 +404,8 @@ class Node(_message.Message):
     """The id of its machine's first worker; empty if it is that one. A machine holds one copy of a shard. Never changes."""
     is_new: _builtins.bool
     """It has never been admitted."""
+    is_stopping: _builtins.bool
+    """It has begun a planned stop: it finishes its work, and takes no new cron launch."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """User-defined labels for placement constraints."""
@@ -432,10 +435,11 @@ class Node(_message.Message):
         slow_count: _builtins.int = ...,
         first_worker: _builtins.str = ...,
         is_new: _builtins.bool = ...,
+        is_stopping: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configured_weight", b"configured_weight", "drain_requested", b"drain_requested", "first_worker", b"first_worker", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "incarnation", b"incarnation", "is_new", b"is_new", "is_stateless", b"is_stateless", "labels", b"labels", "min_in_sync", b"min_in_sync", "registered_unix_ms", b"registered_unix_ms", "slow_count", b"slow_count", "slow_reason", b"slow_reason", "slow_since_unix_ms", b"slow_since_unix_ms", "state", b"state", "state_since_unix_ms", b"state_since_unix_ms", "stopped_unix_ms", b"stopped_unix_ms", "suspect_since_unix_ms", b"suspect_since_unix_ms", "version", b"version", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configured_weight", b"configured_weight", "drain_requested", b"drain_requested", "first_worker", b"first_worker", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "incarnation", b"incarnation", "is_new", b"is_new", "is_stateless", b"is_stateless", "is_stopping", b"is_stopping", "labels", b"labels", "min_in_sync", b"min_in_sync", "registered_unix_ms", b"registered_unix_ms", "slow_count", b"slow_count", "slow_reason", b"slow_reason", "slow_since_unix_ms", b"slow_since_unix_ms", "state", b"state", "state_since_unix_ms", b"state_since_unix_ms", "stopped_unix_ms", b"stopped_unix_ms", "suspect_since_unix_ms", b"suspect_since_unix_ms", "version", b"version", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1080,6 +1084,7 @@ class Launch(_message.Message):
     NOT_BEFORE_UNIX_MS_FIELD_NUMBER: _builtins.int
     CANCEL_REASON_FIELD_NUMBER: _builtins.int
     EARLIER_ATTEMPTS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_WITHOUT_LEASE_S_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     """The job."""
     scheduled_at_unix_ms: _builtins.int
@@ -1112,6 +1117,10 @@ class Launch(_message.Message):
     """WAITING: earliest start time."""
     cancel_reason: _builtins.str
     """Why cancellation was requested; empty if it was not."""
+    timeout_without_lease_s: _builtins.float
+    """If no retry can follow this attempt, its timeout: it may run for that long even without its worker's lease. 0 if it
+    is stopped when that lease ends.
+    """
     @_builtins.property
     def earlier_attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___LaunchAttempt]:
         """Previous attempts, excluding declined ones."""
@@ -1136,10 +1145,11 @@ class Launch(_message.Message):
         not_before_unix_ms: _builtins.int = ...,
         cancel_reason: _builtins.str = ...,
         earlier_attempts: _abc.Iterable[Global___LaunchAttempt] | None = ...,
+        timeout_without_lease_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "cancel_reason", b"cancel_reason", "cause", b"cause", "committed_unix_ms", b"committed_unix_ms", "due_unix_ms", b"due_unix_ms", "earlier_attempts", b"earlier_attempts", "exit_status", b"exit_status", "finished_unix_ms", b"finished_unix_ms", "job_id", b"job_id", "not_before_unix_ms", b"not_before_unix_ms", "output", b"output", "reason", b"reason", "scheduled_at_unix_ms", b"scheduled_at_unix_ms", "started_unix_ms", b"started_unix_ms", "state", b"state", "trigger", b"trigger", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "cancel_reason", b"cancel_reason", "cause", b"cause", "committed_unix_ms", b"committed_unix_ms", "due_unix_ms", b"due_unix_ms", "earlier_attempts", b"earlier_attempts", "exit_status", b"exit_status", "finished_unix_ms", b"finished_unix_ms", "job_id", b"job_id", "not_before_unix_ms", b"not_before_unix_ms", "output", b"output", "reason", b"reason", "scheduled_at_unix_ms", b"scheduled_at_unix_ms", "started_unix_ms", b"started_unix_ms", "state", b"state", "timeout_without_lease_s", b"timeout_without_lease_s", "trigger", b"trigger", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

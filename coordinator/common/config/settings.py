@@ -300,8 +300,8 @@ class WorkerSettings:
     """Time between asking a run to stop and killing it. At shutdown, open HTTP requests and then app hooks each get
     this long."""
     step_grace_s: Annotated[float, Range(0, 3600)] = 60.0
-    """How long running tasks may continue after SIGTERM. They start no new step in the second half of this time. After
-    Ctrl-C, they get at most `stop_grace_s`."""
+    """How long running tasks and cron runs may continue after SIGTERM. Tasks start no new step in the second half of
+    this time. After Ctrl-C, both get at most `stop_grace_s`."""
     app: Annotated[str, IMPORT_PATH] = ""
     """The app whose tasks this worker runs, as "module:app"; empty for none. See tools/docs/agents/handlers.md."""
     pools: tuple[str, ...] = ()

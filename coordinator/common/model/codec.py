@@ -57,6 +57,7 @@ def node_to_proto(node: Node) -> types_pb2.Node:
         slow_count=node.slow_count,
         first_worker=node.first_worker,
         is_new=node.is_new,
+        is_stopping=node.is_stopping,
     )
 
 
@@ -85,6 +86,7 @@ def node_from_proto(message: types_pb2.Node) -> Node:
         slow_count=message.slow_count,
         first_worker=message.first_worker,
         is_new=message.is_new,
+        is_stopping=message.is_stopping,
     )
 
 

@@ -55,6 +55,8 @@ class Node:
     """The id of its machine's first worker; empty if it is that one. Invariant: it never changes."""
     is_new: bool = False
     """Whether it has never been admitted."""
+    is_stopping: bool = False
+    """Whether its process has begun a planned stop. It serves its shards until the end, but takes no cron launch."""
 
     @property
     def machine(self) -> str:
@@ -79,12 +81,16 @@ class Node:
     @property
     def may_run_jobs(self) -> bool:
         """True when cron jobs may be placed on it. A slow worker keeps them, since it may be the only one that fits."""
-        return self.state is NodeState.ACTIVE and not self.is_suspect and not self.is_stateless
+        return self._is_active_shard_worker and not self.is_stopping
 
     @property
     def may_receive(self) -> bool:
         """True when new shards may be placed on it."""
-        return self.may_run_jobs and not self.is_slow
+        return self._is_active_shard_worker and not self.is_slow
+
+    @property
+    def _is_active_shard_worker(self) -> bool:
+        return self.state is NodeState.ACTIVE and not self.is_suspect and not self.is_stateless
 
     @property
     def is_serving(self) -> bool:

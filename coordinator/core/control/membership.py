@@ -24,8 +24,8 @@ may retry. A restart on a new port is accepted, because the old stream closes wi
 a power failure delays it by `suspect_s`.
 
 Session lifecycle: Hello -> RegisterNode if the record differs -> Welcome and assignment -> heartbeats and grants ->
-ActivateNode. The session ends with a Farewell when the record is DOWN, LEFT, removed, or has another incarnation. A
-DOWN worker may reconnect and register again.
+ActivateNode. A planned stop adds SetNodeStopping, and then a Goodbye. The session ends with a Farewell when the record
+is DOWN, LEFT, removed, or has another incarnation. A DOWN worker may reconnect and register again.
 """
 
 from __future__ import annotations
@@ -289,7 +289,7 @@ class Membership:
             grant.is_slow = record is not None and record.is_slow
             actions.append(SendToNode(event.session, session_pb2.OpenResponse(lease_grant=grant)))
         is_settled = record is not None and record.state in ADMITTED and not record.is_suspect
-        if is_first or not is_settled:
+        if is_first or not is_settled or liveness.metrics.is_stopping:
             actions += self._reconcile(now, event.node_id)
         return actions
 
@@ -402,6 +402,9 @@ class Membership:
             if self._may_activate(now, record, liveness):
                 activate = command_pb2.ActivateNode(node_id=record.id, incarnation=record.incarnation)
                 return command_pb2.Command(activate_node=activate), None
+            if self._has_begun_to_stop(record, liveness):
+                stopping = command_pb2.SetNodeStopping(node_id=record.id, incarnation=record.incarnation)
+                return command_pb2.Command(set_node_stopping=stopping), None
         return self._detect_failure(now, record, liveness)
 
     def _shutdown_command(self, record: Node, reason: str) -> command_pb2.Command:
@@ -412,6 +415,12 @@ class Membership:
         command = _expire(record, f"stopped: {reason}")
         command.expire_node.is_clean = True
         return command
+
+    def _has_begun_to_stop(self, record: Node, liveness: LivenessRecord) -> bool:
+        """Return whether the worker reports a planned stop that must be recorded. An instance has no jobs to move."""
+        is_news = liveness.metrics.is_stopping and not record.is_stopping and not record.is_stateless
+        # Until this session's first heartbeat, the metrics may be those of the worker's previous process.
+        return is_news and liveness.heartbeat_at is not None and self._state.cluster_version >= 2
 
     def _may_activate(self, now: Monotonic, record: Node, liveness: LivenessRecord) -> bool:
         if not liveness.welcomed or liveness.heartbeat_at is None:

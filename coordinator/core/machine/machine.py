@@ -37,7 +37,7 @@ from coordinator.core.machine.state import CachedResult, Change, State, Transiti
 
 logger = logging.getLogger(__name__)
 
-CLUSTER_VERSION = 1
+CLUSTER_VERSION = 2
 """The highest cluster version that this software can apply. A release that adds or changes a command raises it."""
 RESULTS_KEPT = 65_536
 """Maximum number of command results that are cached by request id to deduplicate retries.
@@ -106,7 +106,8 @@ _VERSION_1: dict[str, Handler] = {
     "admit_master": masters.admit_master,
     "set_members": masters.set_members,
 }
-_CORE = MachinePart(handlers={1: _VERSION_1})
+_VERSION_2: dict[str, Handler] = {"set_node_stopping": nodes.set_node_stopping}
+_CORE = MachinePart(handlers={1: _VERSION_1, 2: _VERSION_2})
 
 
 @cache

@@ -53,7 +53,9 @@ def _require_incarnation(draft: Draft, node_id: str, incarnation: str) -> Node:
 
 def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
     """Create or update the record of a worker that opened a session."""
-    reported = replace(node_from_proto(command.node), slow_reason="", slow_since_ms=UNSET_MS, slow_count=0)
+    reported = replace(
+        node_from_proto(command.node), slow_reason="", slow_since_ms=UNSET_MS, slow_count=0, is_stopping=False
+    )
     check_name("worker id", reported.id)
     check_weight(reported.weight)
     if not reported.incarnation:
@@ -148,7 +150,8 @@ def expire_node(draft: Draft, command: command_pb2.ExpireNode) -> None:
     if node.state in (NodeState.DOWN, NodeState.LEFT):
         return
     stopped_ms = draft.time_ms if command.is_clean else UNSET_MS
-    draft.put_node(replace(node, state=NodeState.DOWN, suspect_since_ms=UNSET_MS, stopped_ms=stopped_ms))
+    down = replace(node, state=NodeState.DOWN, suspect_since_ms=UNSET_MS, stopped_ms=stopped_ms, is_stopping=False)
+    draft.put_node(down)
     draft.record("node", node.id, f"is down: {command.reason or 'session lease expired'}")
     lose_replicas(draft, Loss(node.id, "down", command.loss, is_process_gone=True, is_counted=node.is_suspect))
 
@@ -212,6 +215,15 @@ def set_node_slow(draft: Draft, command: command_pb2.SetNodeSlow) -> None:
     draft.record("node", node.id, f"is slow: {reason}")
 
 
+def set_node_stopping(draft: Draft, command: command_pb2.SetNodeStopping) -> None:
+    """Record that a worker has begun a planned stop. The mark ends when the worker is down or registers again."""
+    node = _require_incarnation(draft, command.node_id, command.incarnation)
+    if node.state in (NodeState.DOWN, NodeState.LEFT) or node.is_stopping:
+        return
+    draft.put_node(replace(node, is_stopping=True))
+    draft.record("node", node.id, "is stopping")
+
+
 def leave_node(draft: Draft, command: command_pb2.LeaveNode) -> None:
     """Mark a worker that holds no shards as permanently gone."""
     node = _require_incarnation(draft, command.node_id, command.incarnation)
@@ -224,9 +236,10 @@ def leave_node(draft: Draft, command: command_pb2.LeaveNode) -> None:
             f"worker {node.id} still holds {len(held)} shards (including shard {held[0]}); drain it first",
         )
     _clear_shard_references(draft, node.id)
-    draft.put_node(
-        replace(node, state=NodeState.LEFT, suspect_since_ms=UNSET_MS, drain_requested=False, slow_reason="")
+    left = replace(
+        node, state=NodeState.LEFT, suspect_since_ms=UNSET_MS, drain_requested=False, slow_reason="", is_stopping=False
     )
+    draft.put_node(left)
     draft.record("node", node.id, "has left")
 
 

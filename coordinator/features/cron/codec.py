@@ -186,6 +186,7 @@ def launch_to_proto(launch: Launch) -> types_pb2.Launch:
         not_before_unix_ms=launch.not_before_ms,
         cancel_reason=launch.cancel_reason,
         earlier_attempts=map(_attempt_to_proto, launch.earlier_attempts),
+        timeout_without_lease_s=launch.timeout_without_lease_s,
     )
 
 
@@ -209,6 +210,7 @@ def launch_from_proto(message: types_pb2.Launch) -> Launch:
         not_before_ms=WallMs(message.not_before_unix_ms),
         cancel_reason=message.cancel_reason,
         earlier_attempts=tuple(map(_attempt_from_proto, message.earlier_attempts)),
+        timeout_without_lease_s=message.timeout_without_lease_s,
     )
 
 

@@ -1,9 +1,8 @@
 """Apply the jobs in cluster.toml once per leader term.
 
-A configured job is applied if it is missing, or if it differs and its source is still "config". A job that the API has
-changed is left alone. A job with source "config" that the file no longer lists is deleted. Because this runs once per
-term, a leader never undoes an API edit. All masters need the same file, or each failover applies the new leader's jobs;
-`clusterctl status` reports masters whose file differs.
+The file is the only source of its jobs: it replaces any other job with the same id, and the API refuses to change them
+(service.py). A job with source "config" that the file no longer lists is deleted. All masters need the same file, or
+each failover applies the new leader's jobs; `clusterctl status` reports masters whose file differs.
 """
 
 from __future__ import annotations
@@ -18,9 +17,8 @@ from coordinator.core.control.proposals import ProposalOutcome, Proposals
 from coordinator.core.machine.state import State
 from coordinator.features.cron.codec import job_spec_from_proto, job_spec_to_proto
 from coordinator.features.cron.machine.tables import JOBS
-from coordinator.features.cron.model import APP_SOURCE, CronJobSpec
+from coordinator.features.cron.model import CONFIG_SOURCE, CronJobSpec
 
-CONFIG_SOURCE = "config"
 PROPOSALS_MAX = 100
 """Maximum number of job changes that are proposed concurrently.
 
@@ -72,8 +70,8 @@ class ConfigJobsControl:
         todo: dict[str, CronJobSpec | None] = {}
         for job_id in sorted({*wanted, *JOBS.of(self._state)}):
             spec, job = wanted.get(job_id), JOBS.of(self._state).get(job_id)
-            replaces_app_job = spec is not None and job is not None and job.source == APP_SOURCE
-            if job is None or replaces_app_job or (job.source == CONFIG_SOURCE and job.spec != spec):
+            applied = job.spec if job is not None and job.source == CONFIG_SOURCE else None
+            if applied != spec:
                 todo[job_id] = spec
         return todo
 

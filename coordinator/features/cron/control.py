@@ -27,7 +27,7 @@ def _controllers(leader: LeaderContext) -> Iterator[Subscription]:
     yield Subscription(AppJobsControl(state, tokens), (Applied, ProposalEnded))
     ownership = OwnershipControl(state, config.placement, tokens, leader.now, leader.planning)
     yield Subscription(ownership, (Applied, ProposalEnded, PlanReady))
-    scheduler = CronControl(state, config.cron, tokens, leader.now, leader.wall)
+    scheduler = CronControl(state, config, tokens, leader.now, leader.wall)
     yield Subscription(
         scheduler,
         (Applied, ProposalEnded, SessionOpened, SessionClosed, HeartbeatReceived, LaunchReported),

@@ -20,6 +20,10 @@ from coordinator.common.model.options import (
     StringMap,
 )
 
+API_SOURCE = "api"
+"""The value of `CronJob.source` for a job that was applied through the API."""
+CONFIG_SOURCE = "config"
+"""The value of `CronJob.source` for a job in cluster.toml."""
 APP_SOURCE = "app"
 """The value of `CronJob.source` for a job that an app declares with `@app.task(loop=...)`."""
 PRIORITY_CLASSES = {"high": 3, "medium": 4, "low": 5} | {f"p{number}": number for number in range(7)}
@@ -148,8 +152,8 @@ class CronJobSpec:
     start_deadline_s: Annotated[float, Range(0.1, 30 * DAY_S)] = 60.0
     """How late a launch may start. Waiting for an earlier run or in a catch-up queue does not count."""
     retry: RetryPolicy = RetryPolicy.ON_LOST
-    """"on_lost" retries when the worker is lost; "on_failure" also retries failures and timeouts. With "never", a
-    launch starts at most once."""
+    """"on_lost" retries when the worker is lost or shut down; "on_failure" also retries failures and timeouts. With
+    "never", a launch starts at most once, and a run goes on while its worker is cut off from the masters."""
     attempts_max: Annotated[int, Range(1, 100)] = 3
     """Total attempts per scheduled time."""
     retry_backoff_s: Annotated[float, Range(0.01, DAY_S)] = 1.0
@@ -185,7 +189,7 @@ class CronJob:
     owner: str = ""
     standbys: tuple[str, ...] = ()
     paused: bool = False
-    source: str = "api"
+    source: str = API_SOURCE
     decided_until_ms: WallMs = UNSET_MS
     created_ms: WallMs = UNSET_MS
     updated_ms: WallMs = UNSET_MS
@@ -254,6 +258,7 @@ class Launch:
     not_before_ms: WallMs = UNSET_MS
     cancel_reason: str = ""
     earlier_attempts: tuple[LaunchAttempt, ...] = ()
+    timeout_without_lease_s: float = 0.0
 
     @property
     def key(self) -> tuple[str, WallMs]:
@@ -265,6 +270,11 @@ class Launch:
         """The number of attempts, including the current one and excluding declined ones."""
         # Without a worker, `attempt` refers to an attempt that was declined or is already in `earlier_attempts`.
         return len(self.earlier_attempts) + (self.attempt > 0 and self.worker != "")
+
+    @property
+    def has_started(self) -> bool:
+        """Whether a worker has reported the start of any attempt."""
+        return self.lateness_ms is not None
 
     @property
     def lateness_ms(self) -> int | None:

@@ -7,7 +7,7 @@ from concurrent.futures import Future
 
 from coordinator.api.v1 import command_pb2, session_pb2
 from coordinator.common.config.settings import PlacementSettings
-from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model import Monotonic, Node, WallMs
 from coordinator.core.control.interface import Applied, Event, ProposalEnded, Reaction, Tokens
 from coordinator.core.control.planning import InlinePlanning, Planning
 from coordinator.core.control.proposals import ProposalOutcome, Proposals
@@ -106,8 +106,12 @@ def _affects_placement(change: Change) -> bool:
     if isinstance(change, JobChanged):
         return _job_inputs(change.before) != _job_inputs(change.after)
     if isinstance(change, NodeChanged):
-        return placement_inputs(change.before) != placement_inputs(change.after)
+        return _worker_inputs(change.before) != _worker_inputs(change.after)
     return isinstance(change, SettingsChanged)
+
+
+def _worker_inputs(node: Node | None) -> tuple[object, ...] | None:
+    return None if node is None else (placement_inputs(node), node.is_stopping)
 
 
 def _job_inputs(job: CronJob | None) -> tuple[object, ...] | None:

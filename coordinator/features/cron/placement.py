@@ -1,8 +1,8 @@
 """Sticky placement of job owners and standbys, using consistent hashing with bounded loads.
 
-An owner keeps its jobs while it is eligible and within its load bound. If it is suspect, down, draining or removed, its
-first eligible standby takes over. A standby prepares nothing, because every dispatch carries the job's definition. It
-is chosen in advance so that a launch has somewhere to go before the next round of placement.
+An owner keeps its jobs while it is eligible and within its load bound. If it is suspect, stopping, down, draining or
+removed, its first eligible standby takes over. A standby prepares nothing, because every dispatch carries the job's
+definition. It is chosen in advance so that a launch has somewhere to go before the next round of placement.
 
 A standby is replaced only when it is down, draining or removed; dispatch skips suspect standbys anyway. Jobs carry no
 data, so a new worker immediately receives the jobs that exceed other owners' bounds.

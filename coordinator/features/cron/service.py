@@ -23,7 +23,15 @@ from coordinator.features.cron.codec import job_spec_from_proto, job_spec_to_pro
 from coordinator.features.cron.job_specs import changed_options, check_job_spec
 from coordinator.features.cron.launches.job_workers import no_worker_reason, serving_workers
 from coordinator.features.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES, require_job
-from coordinator.features.cron.model import CronJob, CronJobSpec, Launch, LaunchState
+from coordinator.features.cron.model import (
+    API_SOURCE,
+    APP_SOURCE,
+    CONFIG_SOURCE,
+    CronJob,
+    CronJobSpec,
+    Launch,
+    LaunchState,
+)
 from coordinator.features.cron.redaction import redact_job, redact_option, restore_redacted
 from coordinator.features.cron.roles import READ_OUTPUT
 from coordinator.features.cron.schedule.parser import Once, compile_schedule, format_wall
@@ -94,6 +102,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
             if job is not None and job.spec == spec:
                 response.unchanged.append(spec.id)
                 continue
+            self._refuse_if_configured(spec.id, job)
             if job is None or job.spec.schedule != spec.schedule:
                 _require_future_time(spec, self._master.clock.wall_ms())
             (response.created if job is None else response.changed).append(spec.id)
@@ -104,13 +113,10 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
             response.deleted.extend(
                 job_id
                 for job_id in sorted(JOBS.of(state))
-                if JOBS.of(state)[job_id].source == "api" and job_id not in kept
+                if JOBS.of(state)[job_id].source == API_SOURCE and job_id not in kept
             )
         if not request.dry_run:
-            commands = {
-                spec.id: command_pb2.Command(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(spec), source="api"))
-                async for spec in _yielding(changed)
-            }
+            commands = {spec.id: _apply(spec) async for spec in _yielding(changed)}
             for job_id in response.deleted:
                 commands[job_id] = command_pb2.Command(delete_job=command_pb2.DeleteJob(job_id=job_id))
             request_id = request.request_id or uuid.uuid4().hex
@@ -122,10 +128,31 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         return response
 
     async def DeleteJob(self, request: cron_pb2.DeleteJobRequest, context: Call) -> cron_pb2.DeleteJobResponse:
-        """Delete a job and its history. Active runs are not stopped."""
-        command = command_pb2.Command(delete_job=command_pb2.DeleteJob(job_id=_required(request.job_id)))
+        """Delete a job that was applied through the API, and its history. Active runs are not stopped."""
+        job_id = _required(request.job_id)
+        state = await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
+        job = JOBS.of(state).get(job_id)
+        self._refuse_if_configured(job_id, job)
+        if job is not None and job.source == APP_SOURCE:
+            raise Refused(
+                RefusalReason.PRECONDITION,
+                f"job {job_id!r} is declared by the app; remove `loop` from its task and deploy, or stop the job with "
+                f"`clusterctl cron pause {job_id}`",
+            )
+        command = command_pb2.Command(delete_job=command_pb2.DeleteJob(job_id=job_id))
         await self._master.submit(command, request.request_id, context)
         return cron_pb2.DeleteJobResponse()
+
+    def _refuse_if_configured(self, job_id: str, job: CronJob | None) -> None:
+        """Raise Refused for a job of cluster.toml, because the next leader would undo a change to it."""
+        # The stored source can lag behind the file, and this master's file can lag behind the leader's.
+        is_in_file = any(spec.id == job_id for spec in self._master.config.cron.jobs)
+        if is_in_file or (job is not None and job.source == CONFIG_SOURCE):
+            raise Refused(
+                RefusalReason.PRECONDITION,
+                f"job {job_id!r} is defined in cluster.toml; change or remove it there on every master and restart "
+                f"them, or stop the job with `clusterctl cron pause {job_id}`",
+            )
 
     async def SetJobPaused(self, request: cron_pb2.SetJobPausedRequest, context: Call) -> cron_pb2.SetJobPausedResponse:
         """Pause or resume a job. Times due during the pause are recorded as skipped on resume."""
@@ -230,6 +257,10 @@ def _may_read_output(call: Call) -> bool:
 def _without_output(launch: Launch) -> types_pb2.Launch:
     """Encode a launch without its output, which can be 64 KiB."""
     return launch_to_proto(replace(launch, output=b""))
+
+
+def _apply(spec: CronJobSpec) -> command_pb2.Command:
+    return command_pb2.Command(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(spec), source=API_SOURCE))
 
 
 def _cancel(job_id: str, scheduled_at_ms: WallMs, reason: str, cause: str) -> command_pb2.Command:

@@ -34,7 +34,8 @@ class CronSettings:
     dispatch_timeout_s: Annotated[float, Range(1, 3600)] = 5.0
     """Resend a launch to the same worker if it has not confirmed it in this time."""
     jobs: tuple[CronJobSpec, ...] = ()
-    """Applied when a leader starts, except for jobs that have since been changed through the API."""
+    """Applied when a leader starts, so restart the masters after a change. The API can pause these jobs, but cannot
+    edit or delete them."""
 
     def check(self, report: Report, path: KeyPath) -> None:
         """Check the jobs. Unlike `clusterctl cron apply`, the configuration cannot refer to a stored value."""

@@ -16,7 +16,7 @@ from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.features.cron.model import CronJobSpec
 from tests.sim.cron.jobs import EDITS, SLICE_S, draw_policies
 from tests.sim.cron.net import DOWN, UP
-from tests.sim.cron.worker import Promises, Worker
+from tests.sim.cron.worker import DRAIN_S, Promises, Worker
 from tests.sim.cron.world import LogFaults, World, failing_as_seed, without_looks_at_the_clock
 
 LEADER_MOMENTS = (
@@ -73,6 +73,7 @@ class Faults:
             "paused_worker": (4, self._pause_worker),
             "clock": (4, self._step_clock),
             "masters_gone": (2, self._lose_masters),
+            "planned_stop": (4, self._stop_worker_at),
             "workers_gone": (1, self._lose_workers),
             "lossy_log": (3, self._lose_proposals),
             "operator": (8, self._operate),
@@ -216,6 +217,19 @@ class Faults:
 
         self._trap(moment, strike)
 
+    def _stop_worker_at(self) -> None:
+        """Stop a worker gracefully when a launch reaches a random stage, and start it again later."""
+
+        def strike(worker: Worker | None) -> None:
+            if worker is None or worker.process is None or worker.process.is_stopping:
+                return
+            self.world.note(f"{worker.id} is asked to stop")
+            self.world.thaw()
+            worker.process.stop()
+            self._later(DRAIN_S + self.rng.uniform(10.0, 600.0), partial(self._start, worker))
+
+        self._trap(self.rng.choice(WORKER_MOMENTS), strike)
+
     def _lose_workers(self) -> None:
         for worker in self._running():
             self._kill(worker)
@@ -250,7 +264,7 @@ class Faults:
         what = self.rng.choice(
             (
                 *(self._pause_job, self._pause_all, self._edit, self._trigger, self._trigger, self._cancel),
-                *(self._cancel, self._drain, self._join, self._stop_worker, self._delete_job),
+                *(self._cancel, self._drain, self._join, self._pause_at_due_time, self._delete_job),
             )
         )
         self.world.note(f"operator: {what.__name__}")
@@ -263,6 +277,22 @@ class Faults:
         job_id = self._job_id()
         self._set_paused(job_id, True)
         self._later(self._span_s(900.0, 10_800.0), partial(self._set_paused, job_id, False))
+
+    def _pause_at_due_time(self) -> None:
+        """Pause a job around the due time of a launch that its worker holds, and sometimes kill that worker."""
+
+        def strike(worker: Worker | None) -> None:
+            if worker is None or worker.process is None:
+                return
+            job_id, _, _ = next(reversed(worker.process.orders))
+            order = next(reversed(worker.process.orders.values())).order
+            delay_s = max(0.0, order.start_in_ms / 1_000 + self.rng.uniform(-0.02, 0.005))
+            self._later(delay_s, partial(self._set_paused, job_id, True))
+            self._later(self.rng.uniform(30.0, 900.0), partial(self._set_paused, job_id, False))
+            if self.rng.random() < 0.3:
+                self._kill(worker)
+
+        self._trap("order taken", strike)
 
     def _set_paused(self, job_id: str, paused: bool) -> None:
         self.world.operator(set_job_paused=command_pb2.SetJobPaused(job_id=job_id, paused=paused))
@@ -328,15 +358,6 @@ class Faults:
     def _join(self) -> None:
         if len(self.world.workers) < 7:
             self.world.add_worker(f"w{len(self.world.workers) + 1}").start()
-
-    def _stop_worker(self) -> None:
-        running = self._running()
-        if running:
-            worker = self.rng.choice(running)
-            process = worker.process
-            assert process is not None
-            process.stop()
-            self._later(self.rng.uniform(20.0, 600.0), partial(self._start, worker))
 
     # Recovery
 

@@ -123,7 +123,7 @@ class Leader:
             term=term,
         )
         self._owners = JobOwners(state, world.config, tokens)
-        self.cron = CronControl(state, world.config.cron, tokens, time.now, master.wall)
+        self.cron = CronControl(state, world.config, tokens, time.now, master.wall)
 
         def clock() -> float:
             return time.now

@@ -14,11 +14,13 @@ serves. Times that come due while none serves stay undecided.
 Starts. A token starts at most once. With NEVER, at most one process starts per scheduled time across all workers. A
 process starts only for a committed intent, on the worker that the intent names.
 
-Results. A run is a success only if its process succeeded and its worker held the lease throughout.
+Results. A run is a success only if its process succeeded and its worker held the lease throughout or no retry
+could follow it. A pause or an edit never stops a run. A launch that is not known to have started gets no further
+attempt while it is paused.
 
 Overlap. Unless the overlap policy is ALLOW, at most one run of a job counts at a time. A run counts from its start
-until it ends or its worker's lease does. (A run that no longer counts may be in its grace period, or belong to a paused
-or dead agent.) Forced manual launches are exempt.
+until it ends or, if it needs the lease, until that does. (A run that no longer counts may be in its grace period, or
+belong to a paused or dead agent.) Forced manual launches are exempt.
 
 Starvation. A launch is abandoned for lack of a slot only if no worker of its job was seen to have a free one.
 
@@ -38,6 +40,7 @@ from typing import TYPE_CHECKING
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import WallMs
 from coordinator.core.machine.state import NodeChanged, State, Transition
+from coordinator.features.cron.machine.skipped import ALL_PAUSED, EDITED, JOB_PAUSED
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged
 from coordinator.features.cron.model import (
     COMMIT_AHEAD_MS,
@@ -136,6 +139,7 @@ class Oracle:
         self.runs: dict[Token, Run] = {}
         self._starts: dict[Key, int] = {}
         self._forced: set[Key] = set()
+        self._committed_in_pause: set[Token] = set()
         self._waited: set[Key] = set()
         self._due_at: dict[Key, float] = {}
         """When each launch that was committed ahead is due, by the clock of the leader that committed it."""
@@ -320,9 +324,12 @@ class Oracle:
             self._world.counts[f"recorded: {reason}"] += 1
 
     def _on_finish(self, finish: command_pb2.FinishLaunch) -> None:
+        run = self.runs.get((finish.job_id, finish.scheduled_at_unix_ms, finish.attempt))
+        if run is not None and finish.state == LaunchState.CANCELLED.value:
+            assert finish.started_unix_ms, f"{_name(finish)} is cancelled before its start, and has started"
+            assert finish.reason not in (JOB_PAUSED, ALL_PAUSED, EDITED), f"{_name(finish)} is stopped: {finish.reason}"
         if finish.state != LaunchState.SUCCEEDED.value:
             return
-        run = self.runs.get((finish.job_id, finish.scheduled_at_unix_ms, finish.attempt))
         assert run is not None, f"{_name(finish)} succeeded and was never started"
         assert run.ended_at is not None, f"{_name(finish)} succeeded and still runs"
         assert run.state == finish.state, f"{_name(finish)} succeeded and did not"
@@ -348,6 +355,8 @@ class Oracle:
             self._world.counts[f"ended {after.state.name}"] += 1
         book = self.books.get(job_id)
         is_next = before is not None and before.attempt != after.attempt
+        if is_next and self._is_paused(job_id):
+            self._committed_in_pause.add((job_id, scheduled_at_ms, after.attempt))
         if book is not None and is_next and after.attempt > 1:
             limit = 1 if book.spec.retry is RetryPolicy.NEVER else book.spec.attempts_max
             count = after.attempts_counted
@@ -380,11 +389,23 @@ class Oracle:
         launch = self.launches[key]
         is_cancelled = launch.state is LaunchState.CANCELLED and launch.attempt == token[2]
         assert not is_cancelled, f"{_run_name(run)} starts after the log has it as cancelled"
+        self._check_not_paused(run, launch)
+        self._world.counts["started without need of the lease"] += not run.needs_lease
         self.runs[token] = run
         self._starts[key] = self._starts.get(key, 0) + 1
         if run.spec.retry == RetryPolicy.NEVER.value:
             assert self._starts[key] == 1, f"{_run_name(run)}: {self._starts[key]} starts with policy never"
         self._look_at_lateness(run)
+
+    def _check_not_paused(self, run: Run, launch: Launch) -> None:
+        """Check that an attempt which was committed during a pause starts only as the retry of a run."""
+        is_retry_of_a_run = self._starts.get(run.token[:2], 0) > 0
+        if run.token in self._committed_in_pause and launch.trigger is LaunchTrigger.SCHEDULE:
+            is_paused = self._is_paused(launch.job_id)
+            assert is_retry_of_a_run or not is_paused, f"{_run_name(run)} starts for the first time after its pause"
+
+    def _is_paused(self, job_id: str) -> bool:
+        return self._is_all_paused or (job_id in self.books and self.books[job_id].is_paused)
 
     def _look_at_lateness(self, run: Run) -> None:
         world, launch = self._world, self.launches[run.token[:2]]

@@ -4,8 +4,9 @@ A kill leaves the synced journal and orphaned runs, which the next agent kills b
 gives the same guarantees as the real one:
 
 - A token is journaled before its process starts, and a result before it is reported.
-- A run whose worker loses the lease is stopped and has no result.
+- A run whose worker loses the lease is stopped and has no result, unless no retry can follow it.
 - Nothing starts without a lease.
+- A planned stop lets runs finish for DRAIN_S, and then reports them as stopped by a shutdown.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 Token = tuple[str, int, int]
 """Job, scheduled time, attempt."""
 GRACE_S = 5.0
+DRAIN_S = 60.0
 LAUNCHES_MAX = 16
 LAUNCHES_FEW = 1
 """Used in one seed of three, so that workers decline launches."""
@@ -73,9 +75,10 @@ class Run:
     """How long it would run if not stopped."""
     state: int
     """Its final state if not stopped."""
+    needs_lease: bool = True
     ended_at: float | None = None
     lease_lost_at: float | None = None
-    """When its worker lost the lease, if that happened before the run ended."""
+    """When its worker lost the lease, if it needs the lease and had not ended."""
     stopping: str = ""
     """Why it was told to stop."""
 
@@ -174,7 +177,7 @@ class Process:
         self.number = worker.processes
         self._rng = worker.rng
         self._deferred: list[Callable[[], object]] = []
-        self._is_stopping = False
+        self.is_stopping = False
         self._refusals: set[Token] = set()
         """Tokens whose refusal is being written to the journal."""
         self.free_since: float | None = self.world.time.now
@@ -237,13 +240,26 @@ class Process:
         self._do(lambda: self.on_event(interface.StreamOpened(number, tuple(self._pending()))))
 
     def stop(self) -> None:
-        """Shut down gracefully: stop the runs without a result, then send Goodbye."""
-        self._is_stopping = True
+        """Shut down gracefully: decline what has not started, let the runs finish or stop them, then send Goodbye."""
+        self.is_stopping = True
+        self._do(partial(self._decline_pending, "the worker agent is shutting down"))
+        self._later(0.01, partial(self._leave, self.world.time.now + DRAIN_S))
+
+    def _leave(self, drain_ends_at: float) -> None:
+        if not self.orders and not self._refusals:
+            self.on_event(interface.StopRequested("asked to stop"))
+            return
+        if self.world.time.now >= drain_ends_at:
+            for order in list(self.orders.values()):
+                self.world.counts["stopped by a shutdown"] += 1
+                self._stop_run(order, f"stopped by a shutdown of {self.worker.id}", types_pb2.LAUNCH_STATE_LOST)
+        self._later(1.0, partial(self._leave, drain_ends_at))
+
+    def _decline_pending(self, reason: str) -> None:
         for token, order in list(self.orders.items()):
-            self._stop_run(order, "the worker agent is shutting down", 0)
             if order.run is None:
-                self._decline(token, "the worker agent is shutting down")
-        self._later(GRACE_S, lambda: self.on_event(interface.StopRequested("asked to stop")))
+                self._forget(token)
+                self._decline(token, reason)
 
     def has_lease(self) -> bool:
         """Return whether the session lease is valid."""
@@ -308,7 +324,7 @@ class Process:
     @property
     def slots_free(self) -> int:
         """How many more dispatches it would accept."""
-        return 0 if self._is_stopping else max(0, self.worker.slots - len(self.orders))
+        return 0 if self.is_stopping else max(0, self.worker.slots - len(self.orders))
 
     @property
     def ends_in_silence(self) -> bool:
@@ -318,6 +334,7 @@ class Process:
 
     def _name_launches(self, heartbeat: session_pb2.Heartbeat) -> None:
         heartbeat.launch_slots_free = self.slots_free
+        heartbeat.metrics.is_stopping = self.is_stopping
         for job_id, scheduled_at_ms, attempt in {**self.orders, **self.worker.unacked}:
             heartbeat.launches.add(job_id=job_id, scheduled_at_unix_ms=scheduled_at_ms, attempt=attempt)
 
@@ -339,14 +356,15 @@ class Process:
         self._look_at_lease()
         if not self.world.promises.stops_without_lease:
             return
+        self._decline_pending("the session lease ended")
         for order in list(self.orders.values()):
-            if order.run is None or order.run.lease_lost_at is not None:
+            if order.run is not None and order.run.lease_lost_at is not None:
                 self._stop_run(order, "the session lease ended", 0)
 
     def note_lease(self, run: Run) -> None:
         """Record when an unfinished run lost, or will lose, its lease."""
         until = self.session.lease_until
-        if run.lease_lost_at is None and run.ended_at is None:
+        if run.needs_lease and run.lease_lost_at is None and run.ended_at is None:
             lost_at = self.world.time.now + until - self.world.time.session_now
             run.lease_lost_at = max(run.started_at, lost_at)
 
@@ -410,14 +428,18 @@ class Process:
             return
         if not self.has_lease():
             self._forget(token)
+            self._decline(token, "the session lease expired before the start")
             return
         wish_s, state = self.world.fate(self._rng, order.order.spec)
         now = self.world.time.now
-        run = Run(token, self.worker.id, now, order.order.spec, wish_s, state)
+        timeout_s = order.order.spec.timeout_s
+        needs_lease = timeout_s > order.order.launch.timeout_without_lease_s
+        run = Run(token, self.worker.id, now, order.order.spec, wish_s, state, needs_lease)
         order.run = run
         self.world.oracle.started(run)
         order.running = _report_of(token, types_pb2.LAUNCH_STATE_RUNNING, started_unix_ms=self.world.true_ms)
-        timeout_s = order.order.spec.timeout_s
+        if not needs_lease:
+            self.world.time.after(timeout_s + GRACE_S, partial(self._watchdog_kills, token, run))
         if wish_s <= timeout_s:
             self.world.time.after(wish_s, partial(self._process_ends, token, run))
         else:
@@ -444,6 +466,13 @@ class Process:
             run.ended_at = self.world.time.now
             self._do(partial(self._see_end, token, run, run.state))
 
+    def _watchdog_kills(self, token: Token, run: Run) -> None:
+        """End a run that needs no lease after its timeout, even if its agent is paused or dead."""
+        if run.ended_at is None:
+            run.ended_at = self.world.time.now
+            run.stopping = run.stopping or "killed by the watchdog"
+            self._do(partial(self._see_end, token, run, types_pb2.LAUNCH_STATE_TIMED_OUT))
+
     def _note_lease_at_end(self, run: Run) -> None:
         if self.is_alive and not self.has_lease():
             self.note_lease(run)
@@ -453,9 +482,7 @@ class Process:
         launch = order.order.launch
         token = (launch.job_id, launch.scheduled_at_unix_ms, launch.attempt)
         run = order.run
-        if run is None:
-            self._forget(token)
-            return
+        assert run is not None
         if run.stopping or run.ended_at is not None:
             if not state:
                 order.stop_state = 0
@@ -476,7 +503,7 @@ class Process:
         self.world.worker_hook("ended", self.worker)
         if not self.is_alive:
             return
-        has_lost_lease = run.lease_lost_at is not None or not self.has_lease()
+        has_lost_lease = run.needs_lease and (run.lease_lost_at is not None or not self.has_lease())
         if (has_lost_lease and self.world.promises.stops_without_lease) or not state:
             if not self.has_lease():
                 self.note_lease(run)
@@ -509,14 +536,11 @@ class Process:
         order, entry = self.orders.get(token), self.worker.journal.get(token)
         if stop.only_if_pending and order is not None and order.run is not None:
             return
-        if stop.only_if_pending and order is None and entry is not None:
+        if order is None and entry is not None:
             self._report(entry.report or _report_of(token, types_pb2.LAUNCH_STATE_LOST, reason="begun before"))
             return
         if order is not None and order.run is not None:
             self._stop_run(order, stop.reason, CANCELLED)
-            return
-        if entry is not None and entry.report is not None:
-            self._report(entry.report)
             return
         if token in self._refusals:
             return

@@ -21,7 +21,7 @@ from functools import partial
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.common.model import NodeState, WallMs
-from coordinator.core.machine.machine import apply
+from coordinator.core.machine.machine import CLUSTER_VERSION, apply
 from coordinator.core.machine.state import State, Transition
 from coordinator.core.machine.validate import validate
 from coordinator.features.cron.codec import job_spec_to_proto
@@ -74,7 +74,7 @@ class World:
         self.config = load_config()
         self.time = Time()
         self._start_ms = YEAR_FROM_MS + round((seed % SLICES) * SLICE_S * 1_000) - round(self.time.now * 1_000)
-        self.state = State()
+        self.state = State(cluster_version=CLUSTER_VERSION)
         self.log_faults = LogFaults()
         self.masters = {f"m{n}": Master(f"m{n}", self, self.rng.randint(-400, 400)) for n in (1, 2, 3)}
         self.workers: dict[str, Worker] = {}
@@ -247,6 +247,8 @@ class World:
         process = worker.process
         if process is None:
             return is_out or self.leader is None
+        if process.is_stopping and not process.is_paused:
+            return False
         if self.leader is None:
             return not process.has_lease()
         if process.is_paused or worker.id in self.net.cut:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import ManualClock, Monotonic, WallMs
 from coordinator.common.model.errors import OutcomeUnknown
 from coordinator.core.control.interface import (
@@ -26,7 +27,7 @@ from coordinator.core.control.interface import (
     Tokens,
 )
 from coordinator.core.control.timers import SubjectBatcher
-from coordinator.core.machine.machine import apply
+from coordinator.core.machine.machine import CLUSTER_VERSION, apply
 from coordinator.core.machine.state import Change, State
 from coordinator.core.machine.validate import validate, validate_step
 from coordinator.features.cron.actions import SendLaunch, StopLaunch
@@ -38,6 +39,8 @@ from coordinator.features.cron.settings import CronSettings
 
 START_MS = 1_767_268_800_000
 """2026-01-01T12:00:00Z."""
+OUTLASTED_S = 310.0
+"""How long an attempt without a retry counts as running after its worker has failed: the default timeout and lease."""
 
 
 def every_second(**fields: Any) -> CronJobSpec:
@@ -51,9 +54,11 @@ class CronHarness:
     While `hold` is set, proposals wait in `held`. Otherwise they are applied immediately, in order.
     """
 
-    def __init__(self, *specs: CronJobSpec, workers: tuple[str, ...] = ("w1", "w2", "w3")) -> None:
+    def __init__(
+        self, *specs: CronJobSpec, workers: tuple[str, ...] = ("w1", "w2", "w3"), cluster_version: int = CLUSTER_VERSION
+    ) -> None:
         self.clock = ManualClock(wall_ms=START_MS)
-        self.state = State()
+        self.state = State(cluster_version=cluster_version)
         self.control: CronControl | None = None
         self.orders: list[SendLaunch] = []
         self.stops: list[StopLaunch] = []
@@ -107,6 +112,10 @@ class CronHarness:
         """Expire a worker's lease."""
         self.accept(expire_node=command_pb2.ExpireNode(node_id=name, incarnation=incarnation, reason="test"))
 
+    def shut_down(self, name: str, incarnation: str = "1") -> None:
+        """Record a worker's Goodbye."""
+        self.accept(expire_node=command_pb2.ExpireNode(node_id=name, incarnation=incarnation, is_clean=True))
+
     def assign(self, job_id: str, *workers: str) -> None:
         """Assign a job's owner and standbys."""
         assignment = command_pb2.AssignJobs.Assignment(
@@ -127,7 +136,7 @@ class CronHarness:
         with pytest.MonkeyPatch.context() as patch:
             for module in ("scheduler.controller", "launches.tracker"):
                 patch.setattr(f"coordinator.features.cron.{module}.COMMIT_AHEAD_MS", round(commit_ahead_s * 1_000))
-            self.control = CronControl(self.state, settings, Tokens(), now, wall)
+            self.control = CronControl(self.state, ClusterConfig(masters=(), cron=settings), Tokens(), now, wall)
         self.control._reported = SubjectBatcher(self.report_gather_s)
         self.advance(0)
 

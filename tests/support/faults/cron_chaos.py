@@ -48,6 +48,10 @@ class Sink:
     """The attempt whose effect counted."""
     fenced: list[str] = field(default_factory=list)
     """Rejected effects: from a superseded attempt, or for a time that already had an effect."""
+    latest_begun: dict[str, Time] = field(default_factory=dict)
+    """The scheduled time of the run that began last, by job."""
+    overlapped: set[Time] = field(default_factory=set)
+    """The times that had their effect after another time of their job had begun."""
     problems: list[str] = field(default_factory=list)
     """Invariant violations."""
 
@@ -66,12 +70,15 @@ class Sink:
             if attempt in numbers:
                 self.problems.append(f"{token} began twice: on {dict(begun)[attempt]}, then on {worker}")
             begun.append((attempt, worker))
+            self.latest_begun[job_id] = time
         elif attempt not in numbers:
             self.problems.append(f"{token} had an effect on {worker} without a beginning")
         elif attempt < max(numbers) or time in self.effects:
             self.fenced.append(token)
         else:
             self.effects[time] = attempt
+            if self.latest_begun[job_id] != time:
+                self.overlapped.add(time)
 
 
 def read_sink(text: str) -> Sink:
@@ -92,6 +99,8 @@ class Expected:
     every_s: int = 1
     is_whole: bool = False
     """The job catches up and retries until every scheduled time has an effect."""
+    is_alone: bool = False
+    """No run has an effect after a later one has begun."""
 
 
 def check(
@@ -119,6 +128,12 @@ def _check_time(time: Time, job: Expected, launch: records.Launch | None, sink: 
     problems = []
     if job.is_whole and launch.state != "succeeded":
         problems.append(f"{named}: and it was to run whatever happens: {launch.reason}")
+    if job.is_alone and time in sink.overlapped:
+        problems.append(f"{named}: it was still running when a later time began")
+    if "shutdown" in launch.reason:
+        problems.append(f"{named}: a planned stop did not wait for it: {launch.reason}")
+    if launch.state == "cancelled" and not launch.started_unix_ms and launch.attempt in dict(begun):
+        problems.append(f"{named} before its start: though it began")
     if job.never and len(begun) > 1:
         problems.append(f"{named}: retry is never, and it began {len(begun)} times: {begun}")
     if launch.state in NEVER_RAN:

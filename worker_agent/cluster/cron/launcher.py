@@ -7,15 +7,19 @@ reported. Neither a repeated dispatch nor a crash can therefore start a token tw
     the process exits                     SUCCEEDED or FAILED
     timeout                               TIMED_OUT
     `stop_launch` from the leader         CANCELLED; a pending run never starts
-    lease expiry, agent shutdown, crash   none
+    the end of a shutdown's grace         LOST
+    lease expiry, crash                   none
 
 A run without a result is left out of the next Hello and heartbeat. The leader then marks it lost and applies the retry
 policy. This is safe only if its processes are gone, so `start` kills leftovers before the first Hello. A process that
 exits after the lease has expired never counts as a success: the launch may already belong to another worker.
 
+The lease stops a run only to make room for its retry. An attempt that no retry can follow needs the lease to start, and
+then goes on until its timeout (`Launch.timeout_without_lease_s`). The leader waits that long for its result.
+
 A dispatch arrives `start_in_ms` early, so that neither the journal write nor a command's confinement delays the start.
 The process is set up at once, and held until it is due (hold.py). A run has not started until it is released: the
-leader can cancel it, it needs the lease at that moment, and an agent that shuts down declines it.
+leader can recall it, and it is declined if the lease ends or the agent shuts down.
 
 The worker has no queue. It declines a dispatch if all `launches_max` slots are in use, it is shutting down, the journal
 is not writable, no process can be created, or the platform cannot run the job. The decline is journaled (see
@@ -69,6 +73,7 @@ from worker_agent.common.process.finder import OrphanSweeper, RunFinder, kill_ru
 from worker_agent.common.process.watchdog import Watchdog
 
 _log = logging.getLogger(__name__)
+SHUTDOWN_REASON = "the worker agent is shutting down"
 REPORTED_OUTPUT_BYTES = 1_024
 """The tail of a run's output that the masters store in the history."""
 
@@ -96,15 +101,23 @@ class CronRun:
     cancelled: str = ""
     """Why the leader cancelled the run; empty if it did not."""
     abandoned: str = ""
-    """Why this agent aborted the run. An abandoned run has no result."""
-    discard_result: bool = False
-    """Discard the result even if the process exits by itself first."""
+    """Why this agent gave the run up. It is declined if it has not started, and otherwise has no result."""
+    is_shut_down: bool = False
+    """Whether the agent is shutting down, and can wait no longer for the run."""
+    timeout_at: Monotonic = NO_LEASE
+    """When its timeout ends, once it has started."""
     grace_s: float = math.inf
     """Time allowed for a graceful exit. Invariant: never increases."""
 
     @property
     def token(self) -> str:
         return self.key.token
+
+    @property
+    def needs_lease(self) -> bool:
+        """Whether the end of the lease ends the run."""
+        # If the job was edited before the dispatch, its timeout can be longer than the leader would wait.
+        return self.is_pending or self.dispatch.spec.timeout_s > self.dispatch.launch.timeout_without_lease_s
 
     async def wait_until_due(self, clock: Clock) -> None:
         """Wait until the start time or a stop request."""
@@ -117,6 +130,11 @@ class CronRun:
         """Abandon the run if reading its executable hangs."""
         if self.program and (problem := await self.program.wait()):
             self.abandoned = self.abandoned or problem
+
+    def abandon(self, reason: str, grace_s: float) -> None:
+        """Give the run up, and stop it within `grace_s`."""
+        self.abandoned = reason
+        self.stop_within(grace_s)
 
     def stop_within(self, grace_s: float) -> None:
         """Request a stop within `grace_s`, shortening any stop already in progress."""
@@ -211,8 +229,8 @@ class Launcher:
         self._results: ResultReporter | None = None
         self._refused: dict[str, str] = {}
         """The last logged refusal per token, kept until the final ack so that it is logged once."""
-        self._decline_reason = ""
-        """Why all dispatches are declined; empty while they are accepted."""
+        self.is_draining = False
+        """Whether a shutdown has begun, so that every dispatch is declined."""
         self._programs = ProgramChecker()
         self._finder = RunFinder()
         self.watchdog = Watchdog(self._lease_grace_s)
@@ -254,12 +272,8 @@ class Launcher:
     @property
     def slots_free(self) -> int:
         """Number of additional dispatches that would be accepted now."""
-        is_closed = self._decline_reason or (self._results is not None and self._results.problem)
+        is_closed = self.is_draining or (self._results is not None and self._results.problem)
         return 0 if is_closed else max(0, self._settings.launches_max - len(self._tasks))
-
-    def decline_all(self, reason: str) -> None:
-        """Decline all future dispatches with this reason."""
-        self._decline_reason = reason
 
     async def launch(self, dispatch: session_pb2.LaunchDispatch) -> None:
         """Accept or decline a dispatch without waiting for the run. A known token is only reported again."""
@@ -305,8 +319,8 @@ class Launcher:
         self, dispatch: session_pb2.LaunchDispatch
     ) -> tuple[session_pb2.LaunchDecline.ValueType, str] | None:
         """Return the kind of decline and its reason, or None to accept the dispatch."""
-        if self._decline_reason:
-            return session_pb2.LAUNCH_DECLINE_BUSY, self._decline_reason
+        if self.is_draining:
+            return session_pb2.LAUNCH_DECLINE_BUSY, SHUTDOWN_REASON
         if refusal := unsupported_reason(dispatch.spec):
             return session_pb2.LAUNCH_DECLINE_UNFIT, refusal
         if self._require_results().problem:
@@ -331,12 +345,9 @@ class Launcher:
             run.stop_within(self._settings.stop_grace_s)
             return
         entry = self._require_journal().get(key.token)
-        # The leader takes a cancellation after a recall to mean that the attempt has never started.
-        if entry is not None and (entry.report is not None or stop.only_if_pending):
+        if entry is not None:
             self._report_again(key, entry)
         else:
-            if entry is not None:
-                reason += "; the worker had already aborted the run without a result"
             self._require_results().refuse(report_of(key, types_pb2.LAUNCH_STATE_CANCELLED, reason=reason))
 
     def set_lease_end(self, until: Monotonic) -> None:
@@ -345,8 +356,10 @@ class Launcher:
         self.watchdog.set_lease_end(until)
 
     def end_lease(self, reason: str) -> None:
-        """Abort all runs without a result, including those that have not started, because the lease is over."""
-        self._abandon_all(reason, self._lease_grace_s, discard_result=True)
+        """Abandon the runs that need the lease, including all that have not started."""
+        for run in self._runs.values():
+            if run.needs_lease:
+                run.abandon(reason, self._lease_grace_s)
         self._orphans.sweep_now()
 
     def pending_reports(self) -> list[session_pb2.LaunchReport]:
@@ -390,16 +403,30 @@ class Launcher:
             self._refused.pop(token, None)
             self._require_results().mark_acked(token)
 
-    async def stop_all(self, reason: str, grace_s: float | None = None) -> None:
-        """Abort all runs without a result and wait for them to exit."""
-        self._abandon_all(reason, self._settings.stop_grace_s if grace_s is None else grace_s, discard_result=False)
+    async def drain(self, grace_s: float) -> None:
+        """Begin a shutdown: decline every launch that has not started, and wait up to `grace_s` for the others."""
+        self.is_draining = True
+        for run in self._runs.values():
+            if run.is_pending:
+                run.abandon(SHUTDOWN_REASON, 0.0)
+        if self._tasks:
+            await asyncio.wait(set(self._tasks.values()), timeout=grace_s)
+
+    async def stop_all(self, grace_s: float | None = None) -> None:
+        """Stop the runs for a shutdown, and wait until their results are reported. They get `grace_s` to exit."""
+        for run in self._runs.values():
+            if run.is_pending:
+                run.abandon(SHUTDOWN_REASON, 0.0)
+            else:
+                run.is_shut_down = True
+                run.stop_within(self._settings.stop_grace_s if grace_s is None else grace_s)
         if self._tasks:
             await asyncio.wait(set(self._tasks.values()))
 
     async def stop(self, grace_s: float | None = None) -> None:
-        """Stop accepting dispatches, abort all runs and close the journal."""
+        """Stop accepting dispatches, stop all runs and close the journal."""
         self._stopping = True
-        await self.stop_all("the worker agent is shutting down", grace_s)
+        await self.stop_all(grace_s)
         if self._results is not None:
             await self._results.close()
         await self._orphans.stop()
@@ -423,12 +450,6 @@ class Launcher:
     def _finished(self) -> list[session_pb2.LaunchReport]:
         """Return the unacknowledged results."""
         return [] if self._journal is None else self._journal.unacked() + self._require_results().buffered
-
-    def _abandon_all(self, reason: str, grace_s: float, *, discard_result: bool) -> None:
-        for token in self._tasks:
-            run = self._runs[token]
-            run.abandoned, run.discard_result = reason, run.discard_result or discard_result
-            run.stop_within(grace_s)
 
     async def _run_and_release(self, run: CronRun) -> None:
         """Run one launch, then always free its slot and remove it from heartbeats."""
@@ -460,9 +481,9 @@ class Launcher:
             await self._run_task(run, report)
         else:
             await self._run_process(run, report)
-        if not run.abandoned and NO_LEASE < self._lease_until <= self._clock.monotonic():
+        if run.needs_lease and not run.abandoned and NO_LEASE < self._lease_until <= self._clock.monotonic():
             run.abandoned = "the session lease expired while the agent was stalled"
-        if run.running is None and run.abandoned and not run.discard_result:
+        if run.running is None and run.abandoned:
             await self._require_results().decline(report, run.abandoned)
             return
         if run.abandoned:
@@ -474,7 +495,7 @@ class Launcher:
     def _may_start(self, run: CronRun, report: session_pb2.LaunchReport) -> bool:
         """Return whether a run may start. If not, the reason is in `report` or `run.abandoned`."""
         if not self._has_lease():
-            run.abandoned, run.discard_result = run.abandoned or "the session lease expired before the start", True
+            run.abandoned = run.abandoned or "the session lease expired before the start"
         if run.abandoned or run.cancelled:
             report.state, report.reason = types_pb2.LAUNCH_STATE_CANCELLED, run.cancelled
             return False
@@ -482,6 +503,7 @@ class Launcher:
 
     def _note_start(self, run: CronRun, report: session_pb2.LaunchReport) -> None:
         run.is_pending = False
+        run.timeout_at = Monotonic(self._clock.monotonic() + run.dispatch.spec.timeout_s)
         report.started_unix_ms = self._clock.wall_ms()
 
     def _report_running(self, run: CronRun, report: session_pb2.LaunchReport) -> None:
@@ -507,6 +529,9 @@ class Launcher:
             await asyncio.wait({task.outcome, stopped}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
             if task.outcome.done():
                 report.state, report.reason = task.outcome.result()
+            elif run.is_shut_down and not run.cancelled:
+                report.state = types_pb2.LAUNCH_STATE_LOST
+                report.reason = f"{self._worker_id} was shut down while it waited for the task, which goes on"
             elif run.cancelled or not run.abandoned:
                 await task.cancel(min(run.grace_s, self._settings.stop_grace_s))
                 report.state = types_pb2.LAUNCH_STATE_CANCELLED if run.cancelled else types_pb2.LAUNCH_STATE_TIMED_OUT
@@ -535,6 +560,8 @@ class Launcher:
                 return
             try:
                 if run.hold is None or await self._release(run, report):
+                    if not run.needs_lease:
+                        self.watchdog.extend(run.run_id, run.timeout_at)
                     self._report_running(run, report)
                     await self._supervise(run, run.process, report)
                 else:
@@ -607,13 +634,9 @@ class Launcher:
             lowered.cancel()
             if process.has_ended:  # A child may briefly keep the output pipe open.
                 await asyncio.wait({ended})
-            if ended.done() and not self._has_lease():
-                run.abandoned, run.discard_result = (
-                    run.abandoned or "the process exited after the session lease expired",
-                    True,
-                )
-            if ended.done() and not run.discard_result:
-                run.abandoned = ""  # It exited by itself before the abort.
+            if ended.done() and run.needs_lease and not self._has_lease():
+                run.abandoned = run.abandoned or "the process exited after the session lease expired"
+            if ended.done():
                 report.exit_status = ended.result()
                 report.reason = describe_failure(report.exit_status, spec, run.output.tail)
                 succeeded = report.exit_status == 0
@@ -621,8 +644,13 @@ class Launcher:
             elif run.cancelled:
                 report.exit_status = await process.stop(run.grace_s)
                 report.state, report.reason = types_pb2.LAUNCH_STATE_CANCELLED, run.cancelled
+            elif run.is_shut_down:
+                report.exit_status = await process.stop(run.grace_s)
+                report.state = types_pb2.LAUNCH_STATE_LOST
+                report.reason = f"stopped by a shutdown of {self._worker_id}"
             else:
-                report.exit_status = await process.stop(min(run.grace_s, self._settings.stop_grace_s))
+                grace_s = self._settings.stop_grace_s if self._has_lease() else self._lease_grace_s
+                report.exit_status = await process.stop(min(run.grace_s, grace_s))
                 report.state = types_pb2.LAUNCH_STATE_TIMED_OUT
                 report.reason = f"stopped after its timeout of {spec.timeout_s:g} s"
         finally:

@@ -66,7 +66,7 @@ class LaunchRunner(Protocol):
         ...
 
     def end_lease(self, reason: str) -> None:
-        """Abort all running launches without a result, because the session lease has ended."""
+        """Abort the launches that need the session lease, which has ended."""
         ...
 
     def known_launches(self) -> Sequence[session_pb2.LaunchToken]:
@@ -353,7 +353,7 @@ class SessionDriver:
             write = outcome.next_write
 
     def _abort_runs(self, reason: str) -> None:
-        """Abort all runs and invalidate dispatches queued under the old lease. Other queued calls are kept."""
+        """Abort the runs and invalidate dispatches queued under the old lease. Other queued calls are kept."""
         self._launcher.end_lease(reason)
         self._lease_number += 1
 

@@ -4,7 +4,7 @@ Invariants:
 
 - The lease is measured from when the worker sent the heartbeat, not from when the grant arrived, so it expires on the
   worker before it does on the leader. It survives reconnects. A new process has no lease, and Goodbye releases it.
-  When the lease ends, all runs are aborted.
+  When the lease ends, the runs that need it are aborted.
 - An assignment is applied only if its generation is above the last one this process accepted and not below the one on
   disk, so a stale master cannot roll the worker back.
 - Dispatches need a lease, because a process that was paused may read stale ones from its buffers. They are held until

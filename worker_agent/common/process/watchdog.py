@@ -89,6 +89,12 @@ class Watchdog:
         self._runs[run_id] = f"begin {run_id}\n{files}"
         self._send(self._runs[run_id])
 
+    def extend(self, run_id: str, until: Monotonic) -> None:
+        """Let a registered run go on until this time, even if the lease ends earlier."""
+        message = f"extend {run_id} {until!r}\n"
+        self._runs[run_id] += message
+        self._send(message)
+
     def end(self, run_id: str) -> None:
         """Unregister a run once all its processes have exited."""
         if run_id in self._runs:

@@ -4,16 +4,18 @@
 
 The agent starts this script in a separate session and writes one message per line to its standard input:
 
-    begin RUN_ID     a run with this id in its environment is about to start
-    files RUN_ID HEX the path of the run's temporary directory, to remove if the agent dies
-    end RUN_ID       all processes of the run have exited
-    lease SECONDS    the lease expiry time, on the machine's monotonic clock (`coordinator.common.model.clock`)
-    bye              the agent is stopping and has no runs left
+    begin RUN_ID           a run with this id in its environment is about to start
+    files RUN_ID HEX       the path of the run's temporary directory, to remove if the agent dies
+    extend RUN_ID SECONDS  the run may go on until this time, even if the lease ends earlier
+    end RUN_ID             all processes of the run have exited
+    lease SECONDS          the lease expiry time, on the machine's monotonic clock (`coordinator.common.model.clock`)
+    bye                    the agent is stopping and has no runs left
 
 Dead agent (kill -9, out of memory): the input ends without "bye". Runs may continue until the lease expires, because
 the leader does not reassign them earlier. Their process trees then receive SIGTERM, and SIGKILL after GRACE_S. A
 restarted agent has already killed them and uses new run ids, so the two never conflict. The watchdog then exits, having
 outlived its agent by at most the lease plus GRACE_S. Until then it ignores termination signals.
+For an extended run, here and below, the later of its own time and the lease's counts.
 
 Hung agent (SIGSTOP, a debugger, a bug): no lease renewal arrives. The runs are stopped in the same way, GRACE_S / 2
 after the lease expires. A healthy agent is already stopping them by then. The leader waits 2 * GRACE_S beyond the
@@ -63,16 +65,23 @@ class AgentState:
         self.directories: dict[str, bytes] = {}
         self.lease_until_s = float("-inf")
         self.is_shut_down = False
-        self._stopped_lease_s = float("-inf")
+        self._extended_until_s: dict[str, float] = {}
+        self._stopped_until_s = float("-inf")
+        """The runs that had expired by this time have been stopped."""
+
+    def expiry_s(self, run_id: str) -> float:
+        """Return the time until which a run may go on."""
+        return max(self.lease_until_s, self._extended_until_s.get(run_id, float("-inf")))
 
     def hung_in_s(self, now_s: float, late_s: float) -> float:
         """Return the seconds until the agent counts as hung, or infinity if there is nothing to stop."""
-        has_lease = self.lease_until_s > self._stopped_lease_s
-        return self.lease_until_s + late_s - now_s if self.runs and has_lease else float("inf")
+        expiries_s = [expiry_s for expiry_s in map(self.expiry_s, self.runs) if expiry_s > self._stopped_until_s]
+        return min(expiries_s, default=float("inf")) + late_s - now_s
 
-    def mark_stopped(self) -> None:
-        """Record that the runs under the current lease were stopped."""
-        self._stopped_lease_s = self.lease_until_s
+    def take_expired(self, until_s: float) -> set[str]:
+        """Return the runs that have expired by this time, and record that they are being stopped."""
+        self._stopped_until_s = until_s
+        return {run_id for run_id in self.runs if self.expiry_s(run_id) <= until_s}
 
     def apply(self, line: bytes) -> None:
         """Apply one message from the agent."""
@@ -82,7 +91,11 @@ class AgentState:
         elif verb == "files":
             run_id, path = subject.split()
             self.directories[run_id] = bytes.fromhex(path)
+        elif verb == "extend":
+            run_id, until_s = subject.split()
+            self._extended_until_s[run_id] = float(until_s)
         elif verb == "end":
+            self._extended_until_s.pop(subject, None)
             self.directories.pop(subject, None)
             self.runs.discard(subject)
         elif verb == "lease":
@@ -99,8 +112,7 @@ def listen(descriptor: int, grace_s: float) -> AgentState:
         # Read pending input first: it may contain a renewal that was sent in time.
         if not wait_readable(descriptor, None if hung_in_s == float("inf") else max(0.0, min(hung_in_s, LISTEN_S))):
             if hung_in_s <= 0.0:
-                log_stopped("is unresponsive", stop_runs(agent_state.runs, grace_s))
-                agent_state.mark_stopped()
+                log_stopped("is unresponsive", stop_runs(agent_state.take_expired(now_s() - late_s), grace_s))
             continue
         data = os.read(descriptor, READ_BYTES)
         if not data:
@@ -266,13 +278,25 @@ def main(arguments: list[str]) -> int:
     agent_state = listen(sys.stdin.fileno(), grace_s)
     if agent_state.is_shut_down or not agent_state.runs or sys.platform == "win32":
         return 0
-    sleep_until(agent_state.lease_until_s)
-    log_stopped("died", stop_runs(agent_state.runs, grace_s))
+    stop_runs_of_dead_agent(agent_state, grace_s)
     import shutil  # Only now, when a lack of memory can no longer keep the runs alive.
 
     for directory in agent_state.directories.values():
         shutil.rmtree(directory, ignore_errors=True)
     return 0
+
+
+def stop_runs_of_dead_agent(agent_state: AgentState, grace_s: float) -> None:
+    """Stop each run when it expires. Return once none is left, which can be days before an extended run's time."""
+    sleep_until(agent_state.lease_until_s)
+    while True:
+        expired = agent_state.take_expired(now_s())
+        if expired:
+            log_stopped("died", stop_runs(expired, grace_s))
+        agent_state.runs -= expired
+        if not agent_state.runs or not find(agent_state.runs):
+            return
+        sleep_until(min(now_s() + LISTEN_S, *map(agent_state.expiry_s, agent_state.runs)))
 
 
 def log_stopped(agent_status: str, count: int) -> None:

@@ -59,6 +59,7 @@ def apply(session: Session, file: Path, dry_run: bool, prune: bool) -> None:
 
     All jobs are validated before any is applied. An update never launches a job retroactively: overdue times
     of the old schedule are recorded as skipped. The file extension selects the format.
+    A job that is defined in cluster.toml can be changed only there.
     See [[cron.jobs]] in tools/docs/reference/options.md for all fields.
 
     \b

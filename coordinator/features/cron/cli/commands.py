@@ -87,7 +87,7 @@ cron.add_command(logs)
 def delete(session: Session, job: str) -> None:
     """Delete a job and its history. Active runs are not stopped.
 
-    The next leader recreates jobs defined in cluster.toml. Remove those from the file on every master.
+    A job that cluster.toml or the app defines cannot be deleted here. Remove it there, or use `cron pause`.
 
     \b
     Example:

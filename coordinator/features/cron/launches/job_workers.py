@@ -19,8 +19,10 @@ def serving_workers(state: State, job: CronJob) -> list[str]:
     draining: list[str] = []
     for name in (job.owner, *job.standbys):
         node = state.nodes.get(name) if name else None
+        if node is None or not node.is_serving or node.is_stopping:
+            continue
         # A worker that came back stateless owns its jobs until they have moved, but must not see their secrets.
-        if node and node.is_serving and not node.is_stateless and node.has_labels(job.spec.required_labels):
+        if not node.is_stateless and node.has_labels(job.spec.required_labels):
             (draining if node.drain_requested else found).append(name)
     return found or draining
 
@@ -57,6 +59,8 @@ def _describe_worker(state: State, job: CronJob, name: str, unfit: Mapping[str, 
         return f"{name} lacks the required labels"
     if node.is_stateless:
         return f"{name} is stateless"
+    if node.is_stopping:
+        return f"{name} is stopping"
     if node.is_serving:
         return f"{name} rejected the job: {unfit[name]}" if name in unfit else f"{name} has no free slot"
     return f"{name} is {'unresponsive' if node.is_suspect else node.state.name.lower()}"

@@ -38,7 +38,8 @@ class Report:
     @property
     def is_end(self) -> bool:
         """Whether an accepted attempt finished, freeing its worker slot."""
-        return self.message.state in FINAL_STATES
+        was_shut_down = self.message.state == types_pb2.LAUNCH_STATE_LOST and self.message.started_unix_ms != 0
+        return self.message.state in FINAL_STATES or was_shut_down
 
     @property
     def is_final(self) -> bool:
@@ -53,7 +54,7 @@ class Report:
     @property
     def is_loss(self) -> bool:
         """Whether the attempt ended with an unknown outcome."""
-        return self.message.state == types_pb2.LAUNCH_STATE_LOST
+        return self.message.state == types_pb2.LAUNCH_STATE_LOST and not self.is_end
 
 
 def never_starts(launch: Launch, report: Report) -> bool:
@@ -104,9 +105,12 @@ def _evaluate_earlier(launch: Launch, report: Report) -> str:
     """Return "" if a report repeats the recorded result of a past attempt, otherwise the reason for refusing it."""
     attempt = report.message.attempt
     for earlier in launch.earlier_attempts:
-        if earlier.attempt == attempt and earlier.worker == report.node_id and earlier.state is not LaunchState.LOST:
-            is_same = report.message.state == earlier.state.value
-            return "" if is_same else f"attempt {attempt} has ended as {earlier.state.name}"
+        if earlier.attempt != attempt or earlier.worker != report.node_id:
+            continue
+        if report.message.state == earlier.state.value:
+            return ""
+        if earlier.state is not LaunchState.LOST:
+            return f"attempt {attempt} has ended as {earlier.state.name}"
     current = launch.attempt + 1 if launch.state is LaunchState.WAITING else launch.attempt
     return f"attempt {attempt} was abandoned; the current attempt is {current}"
 

@@ -4,10 +4,13 @@
     declined by its worker                     (always reassigned; does not count as an attempt)
     lost before its start was confirmed        ends    at once           at once
     lost after its start was confirmed         ends    after backoff     after backoff
+    stopped by a shutdown (LOST)               ends    after backoff     after backoff
     FAILED, TIMED_OUT                          ends    ends              after backoff
     SUCCEEDED, CANCELLED                       ends    ends              ends
 
-A cancelled launch is never retried, and no launch exceeds `attempts_max`.
+A cancelled launch is never retried, and no launch exceeds `attempts_max`. The exception is a launch that was waiting
+for its task when its worker shut down. The task goes on, so the launch is always continued: the next attempt only waits
+for that same task.
 
 The backoff after the n-th counted attempt is `retry_backoff_s * 2**(n-1)`, at most `retry_backoff_s_max`, times 0.9
 to 1.1 to spread out jobs that failed together. The factor is a hash of the launch token, so all leaders agree on it.
@@ -36,6 +39,9 @@ def survives_loss(spec: CronJobSpec) -> bool:
 
 def should_retry_result(spec: CronJobSpec, launch: Launch, state: LaunchState) -> bool:
     """Return whether to retry an attempt that ended in `state`."""
+    if state is LaunchState.LOST:
+        waits_for_task = bool(spec.task) and not spec.fan_out and not launch.cancel_reason
+        return waits_for_task or should_retry_loss(spec, launch)
     return spec.retry is RetryPolicy.ON_FAILURE and state in _FAILURES and _has_attempts_left(spec, launch)
 
 

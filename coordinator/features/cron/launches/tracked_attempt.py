@@ -31,6 +31,8 @@ class TrackedAttempt:
     """
     is_undelivered: bool = False
     """True if the worker has been disconnected since this attempt was committed, so it cannot have started it."""
+    started_by: Monotonic | None = None
+    """When this leader learned that the attempt has started, or that its worker is down and can no longer start it."""
     stop_sent_at: Monotonic | None = None
     """When a stop was last sent in the worker's current session, or None."""
     report: Report | None = None
@@ -58,13 +60,34 @@ class TrackedAttempt:
             successor.ready_since = now if is_declined and self.ready_since is None else self.ready_since
 
 
+def is_gone(node: Node | None) -> bool:
+    """Return whether a worker has no lease. `node` is None if it was removed."""
+    return node is None or node.state in (NodeState.DOWN, NodeState.LEFT)
+
+
+def may_run_until(launch: Launch, tracked: TrackedAttempt, node: Node | None, lease_s: float) -> Monotonic | None:
+    """Return the time until which an attempt may still be running on a worker that has failed.
+
+    Returns None if the worker has not failed, or if the attempt cannot have outlasted its lease. A worker that was shut
+    down has stopped its runs, and an operator who removes a worker vouches for that.
+    """
+    has_failed = node is not None and node.state is NodeState.DOWN and not node.stopped_ms
+    if not has_failed or not launch.timeout_without_lease_s or tracked.is_undelivered:
+        return None
+    assert tracked.started_by is not None
+    # Stopping a run without a lease takes at most a quarter of `lease_s`. The rest covers clock drift.
+    return Monotonic(tracked.started_by + launch.timeout_without_lease_s + lease_s)
+
+
 def lost_reason(launch: Launch, tracked: TrackedAttempt, node: Node | None, may_move: Callable[[], bool]) -> str | None:
-    """Return why the attempt is lost, or None while it may be running.
+    """Return why the attempt is lost, or None while it may be running. First wait for `may_run_until`.
 
     `node` is its worker, or None if that was removed. `may_move` tells whether another worker can take it now.
     """
-    if node is None or node.state in (NodeState.DOWN, NodeState.LEFT):
-        return f"{launch.worker} is {'removed' if node is None else node.state.name.lower()}"
+    if node is None:
+        return f"{launch.worker} is removed"
+    if is_gone(node):
+        return f"{launch.worker} was shut down" if node.stopped_ms else f"{launch.worker} is {node.state.name.lower()}"
     if tracked.loss_reason or launch.state is LaunchState.RUNNING:
         return tracked.loss_reason or None
     if launch.cancel_reason:

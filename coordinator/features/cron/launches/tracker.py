@@ -9,6 +9,8 @@ then.
   job's unfinished launches (scheduler/overlap.py).
 - An attempt is lost only when it cannot be running: its worker is DOWN or removed (the lease expired), reports the
   loss, or no longer lists a RUNNING attempt in a Hello or heartbeat. retries.py decides what follows.
+- An attempt that no retry can follow goes on without the lease (`Launch.timeout_without_lease_s`). If its worker fails,
+  it counts as running until the worker is back or that timeout has passed. A new leader counts from its election.
 - Silence proves nothing, because a slow worker may have started the process. A dispatch that is neither confirmed nor
   listed in a heartbeat for `dispatch_timeout_s` is resent to the same worker. A suspect worker loses an attempt before
   its lease expires only if it has been disconnected since the attempt was committed, and so never received it.
@@ -17,8 +19,9 @@ then.
 - A WAITING launch is assigned once its start time has come, the overlap policy allows it, and a worker has a free slot.
   Slots go to the highest priority class first. The start deadline counts only time spent waiting for a worker or slot.
   It does not apply to a first attempt while the job has no available worker and catch-up is enabled.
-- While a job or all jobs are paused, the first attempt of a scheduled launch is recalled whenever it would have been
-  dispatched. A worker that has not started it gives it back, and the state machine then cancels the launch.
+- A pause withdraws a scheduled launch that is not known to have started, and so does an edit that removes its time.
+  It gets no further attempt, and its current one is recalled instead of dispatched. A worker that has started it keeps
+  it, so a withdrawal stops no run.
 - A launch with a `cancel_reason` is never dispatched. Until its worker reports, a stop is sent once per session, and
   every `dispatch_timeout_s` while the start is unconfirmed. Abandoned attempts listed in heartbeats are also stopped.
 """
@@ -28,7 +31,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from coordinator.api.v1 import command_pb2, session_pb2
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.formatting import format_names
 from coordinator.core.control.interface import Action, Tokens
 from coordinator.core.control.proposals import Ended, InFlight
 from coordinator.core.control.timers import Moment, Timers
@@ -46,15 +51,20 @@ from coordinator.features.cron.launches.retries import (
     should_retry_result,
     wait_left_ms,
 )
-from coordinator.features.cron.launches.tracked_attempt import TrackedAttempt, ack_pending, attempt_phase, lost_reason
+from coordinator.features.cron.launches.tracked_attempt import (
+    TrackedAttempt,
+    ack_pending,
+    attempt_phase,
+    is_gone,
+    lost_reason,
+    may_run_until,
+)
 from coordinator.features.cron.launches.worker_slots import WorkerSlots
-from coordinator.features.cron.machine.launches import is_unstarted
 from coordinator.features.cron.machine.skipped import EDITED, pause_reason
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged, LaunchKey
-from coordinator.features.cron.model import COMMIT_AHEAD_MS, CronJob, Launch, LaunchState
-from coordinator.features.cron.scheduler.commit_ahead import is_ahead, is_unscheduled, start_in_ms
+from coordinator.features.cron.model import COMMIT_AHEAD_MS, CronJob, Launch, LaunchState, LaunchTrigger
+from coordinator.features.cron.scheduler.commit_ahead import is_unscheduled, start_in_ms
 from coordinator.features.cron.scheduler.overlap import may_begin, superseded, was_committed_without_slot
-from coordinator.features.cron.settings import CronSettings
 
 RETRY_S = 0.5
 """Delay before reconciling a launch or job again after a failed or refused proposal."""
@@ -69,10 +79,11 @@ class LaunchTracker:
     """
 
     def __init__(
-        self, state: State, settings: CronSettings, tokens: Tokens, at: Moment, is_deciding: Callable[[str], bool]
+        self, state: State, config: ClusterConfig, tokens: Tokens, at: Moment, is_deciding: Callable[[str], bool]
     ) -> None:
         self._state = state
-        self._dispatch_timeout_s = settings.dispatch_timeout_s
+        self._dispatch_timeout_s = config.cron.dispatch_timeout_s
+        self._lease_s = config.session.session_lease_s
         self._ahead_ms = COMMIT_AHEAD_MS
         self._is_deciding = is_deciding
         self.in_flight: InFlight[LaunchKey] = InFlight(tokens)
@@ -114,6 +125,19 @@ class LaunchTracker:
             f"cron backlog: {launches} waiting for a worker slot, the oldest for {max(waits_s):.0f} s; a launch is "
             "missed after its start_deadline_s, so add workers, raise launches_max or spread the jobs with jitter_s",
         )
+
+    def failed_worker_warnings(self) -> list[str]:
+        """Describe the runs that may be going on although their worker is down."""
+        warnings = []
+        for node_id, node in sorted(self._state.nodes.items()):
+            launches = self._open.of_worker(node_id) if is_gone(node) else ()
+            job_ids = {key[0] for key in launches if LAUNCHES.of(self._state)[key].timeout_without_lease_s}
+            if job_ids:
+                warnings.append(
+                    f"{node_id} is down, and may still be running cron jobs: {format_names(sorted(job_ids))}; they "
+                    f"count as running until their timeout_s, unless {node_id} returns or is removed"
+                )
+        return warnings
 
     def choose_worker(self, workers: list[str]) -> str:
         """Reserve a slot on the first worker that has one. Return its id, or "" if all are full."""
@@ -197,7 +221,8 @@ class LaunchTracker:
             tracked.stop_sent_at = None
             if (*key, launch.attempt) in known:
                 continue
-            if launch.state is LaunchState.COMMITTED:
+            # A worker that was down may have lost its record of the attempt with its disk, and would start it again.
+            if launch.state is LaunchState.COMMITTED and tracked.started_by is None:
                 tracked.dispatched_at = None
             elif key not in self.in_flight and tracked.report is None:
                 tracked.loss_reason = f"{node_id} reconnected without the run"
@@ -220,8 +245,8 @@ class LaunchTracker:
             if is_listed and launch.state is LaunchState.COMMITTED and tracked.dispatched_at is not None:
                 tracked.dispatched_at = max(tracked.dispatched_at, at.now)
             unseen += launch.state is LaunchState.COMMITTED and not is_listed and not tracked.has_final_report
-            is_gone = launch.state is LaunchState.RUNNING and not is_listed
-            if is_gone and key not in self.in_flight and tracked.report is None:
+            has_vanished = launch.state is LaunchState.RUNNING and not is_listed
+            if has_vanished and key not in self.in_flight and tracked.report is None:
                 tracked.loss_reason = f"{node_id} no longer reports the run"
                 gone.append(key)
         if heartbeat.HasField("launch_slots_free"):
@@ -267,10 +292,8 @@ class LaunchTracker:
         actions: list[Action] = []
         for launch in launches:
             if launch.state is LaunchState.COMMITTED:
-                # One that is due may have started, or may still wait for its turn on the worker.
-                is_due = not is_ahead(launch, at.wall)
                 reason = "the job was deleted"
-                actions.append(StopLaunch(launch.worker, *launch.key, launch.attempt, reason, only_if_pending=is_due))
+                actions.append(StopLaunch(launch.worker, *launch.key, launch.attempt, reason, only_if_pending=True))
         return actions
 
     def recall(self, at: Moment, before: CronJob, after: CronJob) -> list[Action]:
@@ -288,7 +311,7 @@ class LaunchTracker:
     def recall_paused(self, at: Moment, job_ids: Iterable[str]) -> list[Action]:
         """Take back the launches that have not started, after these jobs were paused."""
         launches = [launch for job_id in job_ids for launch in self.open_launches(job_id)]
-        keys = [launch.key for launch in launches if launch.state is LaunchState.COMMITTED and is_unstarted(launch)]
+        keys = [launch.key for launch in launches if _may_be_withdrawn(launch)]
         for key in keys:
             self._attempts[key].dispatched_at = None  # Do not wait for `dispatch_timeout_s`.
         return self.reconcile(at, keys)
@@ -318,12 +341,20 @@ class LaunchTracker:
         if launch is None or job is None or launch.state.has_ended:
             # Acknowledge pending reports against the final state.
             return ack_pending(self._drop(key), launch)
-        if launch.state is LaunchState.WAITING or not self._can_propose(at, key):
+        if launch.state is LaunchState.WAITING:
+            return []
+        node = self._state.nodes.get(launch.worker)
+        if tracked.started_by is None and (launch.state is LaunchState.RUNNING or is_gone(node)):
+            tracked.started_by = at.now
+        if not self._can_propose(at, key):
             return []
         self.timers.set(key, None)
         if tracked.report is not None:
             return self._propose_report(at, job, launch, tracked, tracked.report)
-        node = self._state.nodes.get(launch.worker)
+        ends_by = may_run_until(launch, tracked, node, self._lease_s)
+        if ends_by is not None and at.now < ends_by:
+            self.timers.set(key, ends_by)
+            return []
         reason = lost_reason(launch, tracked, node, lambda: self._may_move(launch, job))
         if reason is not None:
             return [self._lose(at, launch, job, reason)]
@@ -331,13 +362,11 @@ class LaunchTracker:
             return self._stop(at, launch, tracked)
         if launch.state is not LaunchState.COMMITTED:
             return []
-        if is_ahead(launch, at.wall) and is_unscheduled(launch, job):
-            return [self._propose(launch, commands.cancel(launch, EDITED))]
         actions: list[Action] = []
         if tracked.dispatched_at is None or at.now >= tracked.dispatched_at + self._dispatch_timeout_s:
             wait_ms = start_in_ms(launch, at.wall, self._ahead_ms)
             tracked.dispatched_at = Monotonic(at.now + wait_ms / 1_000)
-            reason = self._pause_reason(launch, job)
+            reason = self._withdrawal_reason(launch, job)
             if reason:
                 actions.append(StopLaunch(launch.worker, *key, launch.attempt, reason, only_if_pending=True))
             else:
@@ -345,9 +374,11 @@ class LaunchTracker:
         self.timers.set(key, Monotonic(tracked.dispatched_at + self._dispatch_timeout_s))
         return actions
 
-    def _pause_reason(self, launch: Launch, job: CronJob) -> str:
-        """Return why a pause keeps a COMMITTED launch from starting, or "". Retries and manual launches go on."""
-        return pause_reason(self._state.settings, job) if is_unstarted(launch) else ""
+    def _withdrawal_reason(self, launch: Launch, job: CronJob) -> str:
+        """Return why a launch must no longer start, or ""."""
+        if not _may_be_withdrawn(launch):
+            return ""
+        return EDITED if is_unscheduled(launch, job) else pause_reason(self._state.settings, job)
 
     def _stop(self, at: Moment, launch: Launch, tracked: TrackedAttempt) -> list[Action]:
         """Send a stop request. Repeat it only while the start is unconfirmed; after that, heartbeats track the run."""
@@ -379,7 +410,7 @@ class LaunchTracker:
             return [build_ack(report, refusal), *self._reconcile_one(at, launch.key)]
         tracked.proposed = report
         if never_starts(launch, report):
-            will_be_cancelled = launch.cancel_reason or self._pause_reason(launch, job)
+            will_be_cancelled = launch.cancel_reason or self._withdrawal_reason(launch, job)
             next_worker = "" if will_be_cancelled else self._next_worker(launch, job)
             self._slots.take(next_worker)
             return [self._propose(launch, commands.decline(report, next_worker))]
@@ -395,6 +426,8 @@ class LaunchTracker:
         next_worker, at_ms = "", 0
         if launch.cancel_reason:
             reason += f"; cancellation had been requested: {launch.cancel_reason}"
+        elif withdrawal := self._withdrawal_reason(launch, job):
+            reason += f"; {withdrawal}"
         elif should_retry_loss(job.spec, launch):
             if launch.state is LaunchState.RUNNING:
                 at_ms = retry_at_ms(job.spec, launch, at.wall)
@@ -409,6 +442,10 @@ class LaunchTracker:
     def _assign(self, at: Moment, job: CronJob, launch: Launch) -> list[Action]:
         """Assign a WAITING launch to a worker, keep waiting, or abandon it at its start deadline."""
         key, tracked = launch.key, self._attempts[launch.key]
+        if withdrawal := self._withdrawal_reason(launch, job):
+            # A lost attempt may have started unseen, so its launch must not be recorded as cancelled.
+            end = commands.lose if launch.earlier_attempts else commands.cancel
+            return [self._propose(launch, end(launch, withdrawal))]
         if at.now < tracked.begin_at:
             self.timers.set(key, tracked.begin_at)
             return []
@@ -476,6 +513,11 @@ class LaunchTracker:
         self._starved.discard(key)
         self.timers.set(key, None)
         return self._attempts.pop(key, None)
+
+
+def _may_be_withdrawn(launch: Launch) -> bool:
+    """Return whether a pause or an edit can end a launch. Manual launches go on, and so do the retries of a run."""
+    return launch.trigger is LaunchTrigger.SCHEDULE and not launch.has_started
 
 
 def _recall_reason(launch: Launch, *, before: CronJob, after: CronJob) -> str:

@@ -19,7 +19,7 @@ from coordinator.features.cron.codec import job_spec_from_proto
 from coordinator.features.cron.machine.launches import cancel_unstarted
 from coordinator.features.cron.machine.skipped import JOB_PAUSED, skip_reason, skip_until_now
 from coordinator.features.cron.machine.tables import JOBS, drop_job, put_job, require_job
-from coordinator.features.cron.model import APP_SOURCE, CronJob, CronJobSpec
+from coordinator.features.cron.model import API_SOURCE, APP_SOURCE, CronJob, CronJobSpec
 
 
 def _check_spec(spec: CronJobSpec) -> None:
@@ -70,12 +70,13 @@ def apply_job(draft: Draft, command: command_pb2.ApplyJob) -> None:
         raise Refused(RefusalReason.STALE, f"job {spec.id} has been defined by the operator")
     if spec.fan_out:
         _make_only_loop(draft, spec)
+    source = command.source or API_SOURCE
     if before is None:
         put_job(
             draft,
             CronJob(
                 spec=spec,
-                source=command.source or "api",
+                source=source,
                 decided_until_ms=draft.time_ms,
                 created_ms=draft.time_ms,
                 updated_ms=draft.time_ms,
@@ -83,11 +84,10 @@ def apply_job(draft: Draft, command: command_pb2.ApplyJob) -> None:
             ),
         )
         draft.record("cron", spec.id, f"created: {spec.schedule} ({spec.time_zone})")
-    elif before.spec != spec:
+    elif before.spec != spec or (before.source != source and draft.cluster_version >= 2):
         if (before.spec.schedule, before.spec.time_zone) != (spec.schedule, spec.time_zone):
             before = skip_until_now(draft, before, skip_reason(draft, before))
-        source, now_ms = command.source or "api", draft.time_ms
-        put_job(draft, replace(before, spec=spec, source=source, updated_ms=now_ms, generation=draft.index))
+        put_job(draft, replace(before, spec=spec, source=source, updated_ms=draft.time_ms, generation=draft.index))
         draft.record("cron", spec.id, f"changed: {spec.schedule} ({spec.time_zone})")
 
 

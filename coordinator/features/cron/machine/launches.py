@@ -12,15 +12,15 @@ A run's fencing token is (job, scheduled time, attempt). Reports for another att
                  -> WAITING      CommitLaunch without a worker: attempt 0
                  -> MISSED, SKIPPED    RecordNoLaunch
     WAITING      -> COMMITTED    AssignLaunch: the next attempt
-                 -> CANCELLED    CancelLaunch, or a pause before the first attempt or the due time
+                 -> CANCELLED    CancelLaunch, or a pause before the first attempt
                  -> MISSED, or the last attempt's result    LoseLaunch: no worker is available
     COMMITTED    -> RUNNING      StartLaunch
                  -> COMMITTED, WAITING, CANCELLED    DeclineLaunch
-    COMMITTED,   -> SUCCEEDED, FAILED, TIMED_OUT, CANCELLED    FinishLaunch
+    COMMITTED,   -> SUCCEEDED, FAILED, TIMED_OUT, CANCELLED, LOST    FinishLaunch
     RUNNING      -> WAITING      FinishLaunch or LoseLaunch with a retry time
                  -> COMMITTED    LoseLaunch with a worker for the next attempt
                  -> LOST         LoseLaunch
-                 -> (unchanged, with a cancel_reason)    CancelLaunch, or a pause before the due time
+                 -> (unchanged, with a cancel_reason)    CancelLaunch
 
 A launch with a `cancel_reason` is never retried. A declined attempt is known not to have started. It uses up an attempt
 number, but is not added to `earlier_attempts` and does not count against the retry policy.
@@ -36,6 +36,7 @@ from coordinator.common.model import WallMs
 from coordinator.common.model.cluster import ON_HOLD
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.core.machine.draft import Draft
+from coordinator.features.cron.launches.retries import should_retry_loss
 from coordinator.features.cron.machine.rewind import launch_time_ms
 from coordinator.features.cron.machine.skipped import move_watermark, pause_reason
 from coordinator.features.cron.machine.tables import LAUNCH_TIMES, LAUNCHES, put_job, put_launch, require_job
@@ -53,6 +54,7 @@ the job's `decided_until_ms` past times that have not come yet.
 RECORDS_MAX = 100
 """Maximum length of `RecordNoLaunch.earlier_unix_ms`. Each record takes up to 0.1 ms to apply."""
 _RUN_RESULTS = (LaunchState.SUCCEEDED, LaunchState.FAILED, LaunchState.TIMED_OUT, LaunchState.CANCELLED)
+_RETRIED_RESULTS = (LaunchState.FAILED, LaunchState.TIMED_OUT, LaunchState.LOST)
 
 
 def _format_time(time_ms: int) -> str:
@@ -125,22 +127,36 @@ def commit_launch(draft: Draft, command: command_pb2.CommitLaunch) -> None:
         while (job.id, WallMs(scheduled_at_ms)) in LAUNCHES.of(draft):  # A manual launch may have that key.
             scheduled_at_ms += 1
     draft.scheduled_at_ms = scheduled_at_ms
-    put_launch(
-        draft,
-        Launch(
-            job_id=job.id,
-            scheduled_at_ms=WallMs(scheduled_at_ms),
-            attempt=1 if command.worker else 0,
-            worker=command.worker,
-            state=LaunchState.COMMITTED if command.worker else LaunchState.WAITING,
-            trigger=LaunchTrigger(command.trigger or LaunchTrigger.SCHEDULE.value),
-            reason="" if command.worker else reason,
-            committed_ms=draft.time_ms,
-            cause=draft.cause,
-            due_ms=WallMs(due_ms),
-            not_before_ms=WallMs(0 if command.worker else command.not_before_unix_ms),
-        ),
+    waiting = Launch(
+        job_id=job.id,
+        scheduled_at_ms=WallMs(scheduled_at_ms),
+        attempt=0,
+        state=LaunchState.WAITING,
+        trigger=LaunchTrigger(command.trigger or LaunchTrigger.SCHEDULE.value),
+        reason=reason,
+        committed_ms=draft.time_ms,
+        cause=draft.cause,
+        due_ms=WallMs(due_ms),
+        not_before_ms=WallMs(command.not_before_unix_ms),
     )
+    put_launch(draft, _next_attempt(draft, waiting, command.worker) if command.worker else waiting)
+
+
+def _next_attempt(draft: Draft, launch: Launch, worker: str, reason: str = "") -> Launch:
+    """Return the launch with its next attempt committed to a worker. Raises Refused if the worker is unknown."""
+    draft.node(worker)
+    committed = replace(
+        launch,
+        attempt=launch.attempt + 1,
+        worker=worker,
+        state=LaunchState.COMMITTED,
+        reason=reason,
+        not_before_ms=WallMs(0),
+    )
+    # This is stored with the attempt, so that its worker and every leader agree on it even if the job is edited.
+    spec = require_job(draft, launch.job_id).spec
+    outlasts_lease = draft.cluster_version >= 2 and not should_retry_loss(spec, committed)
+    return replace(committed, timeout_without_lease_s=spec.timeout_s if outlasts_lease else 0.0)
 
 
 def assign_launch(draft: Draft, command: command_pb2.AssignLaunch) -> None:
@@ -148,18 +164,7 @@ def assign_launch(draft: Draft, command: command_pb2.AssignLaunch) -> None:
     launch = _require_attempt(draft, command.job_id, command.scheduled_at_unix_ms, command.attempt)
     if launch.state is not LaunchState.WAITING:
         raise Refused(RefusalReason.STALE, f"{_describe(launch)} is {launch.state.name.lower()}, not waiting")
-    draft.node(command.worker)
-    put_launch(
-        draft,
-        replace(
-            launch,
-            attempt=launch.attempt + 1,
-            worker=command.worker,
-            state=LaunchState.COMMITTED,
-            reason="",
-            not_before_ms=WallMs(0),
-        ),
-    )
+    put_launch(draft, _next_attempt(draft, launch, command.worker))
 
 
 def cancel_launch(draft: Draft, command: command_pb2.CancelLaunch) -> None:
@@ -178,22 +183,21 @@ def cancel_launch(draft: Draft, command: command_pb2.CancelLaunch) -> None:
 
 
 def cancel_unstarted(draft: Draft, job_id: str, reason: str) -> None:
-    """Cancel the job's scheduled launches that have not started.
+    """Cancel the job's scheduled launches that wait for their first attempt.
 
-    A launch that was dispatched early is marked to be stopped, so its worker drops it before it is due.
+    Only its worker knows whether a dispatched launch has started, so the leader asks it (launches/tracker.py).
     """
     for scheduled_at_ms in LAUNCH_TIMES.of(draft).get(job_id, ()):
         launch = LAUNCHES.of(draft)[(job_id, scheduled_at_ms)]
-        # No attempt starts before the due time, even if earlier attempts were lost.
-        is_early = launch.due_ms > draft.time_ms
-        if launch.state is LaunchState.WAITING and (is_early or is_unstarted(launch)):
+        # Cluster version 1 took the log's time as proof that a launch had not started. Its logs must replay as before.
+        is_early = draft.cluster_version < 2 and launch.due_ms > draft.time_ms
+        if launch.state is LaunchState.WAITING and (is_early or _is_first_scheduled_attempt(launch)):
             _cancel_waiting(draft, launch, reason)
         elif launch.state is LaunchState.COMMITTED and is_early and not launch.cancel_reason:
             put_launch(draft, replace(launch, cancel_reason=reason))
 
 
-def is_unstarted(launch: Launch) -> bool:
-    """Return whether a WAITING or COMMITTED launch came from the schedule, and is not a retry. A pause cancels it."""
+def _is_first_scheduled_attempt(launch: Launch) -> bool:
     return not launch.earlier_attempts and launch.trigger is LaunchTrigger.SCHEDULE
 
 
@@ -275,7 +279,8 @@ def finish_launch(draft: Draft, command: command_pb2.FinishLaunch) -> None:
     """Record an attempt's result, and end the launch or schedule a retry."""
     launch = _require_attempt(draft, command.job_id, command.scheduled_at_unix_ms, command.attempt)
     _refuse_waiting(launch)
-    if command.state not in {state.value for state in _RUN_RESULTS}:
+    results = (*_RUN_RESULTS, LaunchState.LOST) if draft.cluster_version >= 2 else _RUN_RESULTS
+    if command.state not in {state.value for state in results}:
         raise Refused(RefusalReason.INVALID, f"invalid terminal launch state: {command.state}")
     state = LaunchState(command.state)
     ended = replace(
@@ -288,7 +293,7 @@ def finish_launch(draft: Draft, command: command_pb2.FinishLaunch) -> None:
         output=command.output[-OUTPUT_BYTES_MAX:],
     )
     will_retry = bool(command.retry_at_unix_ms) and not launch.cancel_reason
-    if will_retry and state not in (LaunchState.FAILED, LaunchState.TIMED_OUT):
+    if will_retry and state not in _RETRIED_RESULTS:
         raise Refused(RefusalReason.INVALID, f"cannot retry {_describe(launch)}: it ended as {state.name.lower()}")
     put_launch(draft, _wait_for_retry(ended, command.retry_at_unix_ms) if will_retry else ended)
     if state is not LaunchState.SUCCEEDED:
@@ -309,16 +314,7 @@ def lose_launch(draft: Draft, command: command_pb2.LoseLaunch) -> None:
         return
     lost = replace(launch, state=LaunchState.LOST, reason=command.reason, finished_ms=draft.time_ms)
     if command.next_worker and not launch.cancel_reason:
-        draft.node(command.next_worker)
-        put_launch(
-            draft,
-            replace(
-                _wait_for_retry(lost, 0),
-                attempt=launch.attempt + 1,
-                worker=command.next_worker,
-                state=LaunchState.COMMITTED,
-            ),
-        )
+        put_launch(draft, _next_attempt(draft, _wait_for_retry(lost, 0), command.next_worker, command.reason))
         suffix = f"; attempt {launch.attempt + 1} on {command.next_worker}"
     else:
         will_retry = bool(command.retry_at_unix_ms) and not launch.cancel_reason
@@ -334,18 +330,16 @@ def decline_launch(draft: Draft, command: command_pb2.DeclineLaunch) -> None:
     if launch.state is not LaunchState.COMMITTED:
         raise Refused(RefusalReason.STALE, f"{_describe(launch)} is {launch.state.name.lower()}: it cannot be declined")
     declined = replace(launch, worker="", state=LaunchState.WAITING, reason=command.reason)
+    pause = pause_reason(draft.settings, require_job(draft, launch.job_id))
     if launch.cancel_reason:
         reason = launch.cancel_reason
         ended = replace(declined, state=LaunchState.CANCELLED, reason=reason, finished_ms=draft.time_ms)
         put_launch(draft, ended)
         draft.record("launch", launch.job_id, f"cancelled at {_format_time(launch.scheduled_at_ms)}: {reason}")
-    elif is_unstarted(declined) and (reason := pause_reason(draft.settings, require_job(draft, launch.job_id))):
-        _cancel_waiting(draft, declined, reason)
+    elif pause and _is_first_scheduled_attempt(declined):
+        _cancel_waiting(draft, declined, pause)
     elif command.next_worker:
-        draft.node(command.next_worker)
-        put_launch(
-            draft, replace(launch, attempt=launch.attempt + 1, worker=command.next_worker, reason=command.reason)
-        )
+        put_launch(draft, _next_attempt(draft, launch, command.next_worker, command.reason))
     else:
         put_launch(draft, declined)
 

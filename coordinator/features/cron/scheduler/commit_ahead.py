@@ -11,14 +11,13 @@ would be lost with its worker. They reserve a slot instead, so that lower-priori
 
 Between the commit and the due time:
 
-- Pausing the job withdraws the launch: the state machine marks it, and the leader sends a stop.
-- Deleting the job also makes the leader send a stop.
+- Pausing or deleting the job recalls the attempt, and the launch ends.
 - Editing the job, or giving it another owner, recalls the attempt, and the launch is dispatched again. It is cancelled
   if its time is no longer in the schedule.
 - A new leader dispatches it again with the remaining delay. A worker that is shutting down declines it.
 
-In a burst, a launch that is due may still wait on its worker. A pause, or a change of its job, recalls it too
-(`only_if_pending`).
+Only the worker knows whether an attempt has started: it may be due by the time that a recall arrives, or still wait for
+its turn in a burst. A recall therefore leaves a started attempt alone (`only_if_pending`).
 
 Decisions are batched at the start of each BATCH_WINDOW_MS, so 100 jobs spread over a second need 10 log entries.
 Scheduled times are whole seconds and `COMMIT_AHEAD_MS` plus the window is at most 1 s, so each job has at most one
@@ -29,7 +28,7 @@ from __future__ import annotations
 
 from coordinator.common.model import WallMs
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.cron.model import CronJob, Launch, LaunchState, LaunchTrigger
+from coordinator.features.cron.model import CronJob, Launch, LaunchState
 from coordinator.features.cron.schedule.parser import compile_schedule
 
 BATCH_WINDOW_MS = 100
@@ -41,8 +40,8 @@ def is_ahead(launch: Launch, wall: WallMs) -> bool:
 
 
 def is_unscheduled(launch: Launch, job: CronJob) -> bool:
-    """Return whether an edit has removed the launch's time from the job's schedule."""
-    if launch.trigger is not LaunchTrigger.SCHEDULE or job.updated_ms < launch.committed_ms:
+    """Return whether an edit has removed a scheduled launch's time from the job's schedule, before it was due."""
+    if not launch.committed_ms <= job.updated_ms < launch.due_ms:
         return False
     try:
         schedule = compile_schedule(job.spec.schedule, job.spec.time_zone)

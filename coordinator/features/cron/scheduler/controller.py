@@ -30,6 +30,7 @@ import heapq
 from collections.abc import Iterable, Sequence
 
 from coordinator.api.v1 import command_pb2
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Monotonic, WallMs
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.core.control.interface import (
@@ -70,7 +71,6 @@ from coordinator.features.cron.scheduler.overlap import OverlapAction, evaluate_
 from coordinator.features.cron.scheduler.skip_recorder import SLICE_S, SkipRecorder
 from coordinator.features.cron.scheduler.throttle import ON_TIME_MS, StartThrottle, split_late
 from coordinator.features.cron.scheduler.tracked_job import TrackedJob
-from coordinator.features.cron.settings import CronSettings
 
 REPORT_BATCH_S = 0.1
 """Seconds that a worker's launch report is held, so that several reports share one Raft log entry.
@@ -95,18 +95,18 @@ WALL_CHECK_S = 1.0
 class CronControl:
     """The scheduling `Controller`. Construct it with the time at which this master became leader."""
 
-    def __init__(self, state: State, settings: CronSettings, tokens: Tokens, now: Monotonic, wall: WallMs) -> None:
+    def __init__(self, state: State, config: ClusterConfig, tokens: Tokens, now: Monotonic, wall: WallMs) -> None:
         self._state = state
         self._clocks = ClockMonitor(now, wall)
         self._ahead_ms = COMMIT_AHEAD_MS
         self._in_flight: InFlight[str] = InFlight(tokens)
         self._launches = LaunchTracker(
-            state, settings, tokens, self._clocks.last, lambda job_id: job_id in self._in_flight
+            state, config, tokens, self._clocks.last, lambda job_id: job_id in self._in_flight
         )
         self._backlog = BacklogPacer(now, lambda job_id: job_id in self._in_flight)
         late, catch_up = split_late(state)
-        self._catch_up_throttle = StartThrottle(catch_up, settings.catch_up_per_s, now, wall)
-        self._late_throttle = StartThrottle(late, settings.catch_up_per_s, now, wall)
+        self._catch_up_throttle = StartThrottle(catch_up, config.cron.catch_up_per_s, now, wall)
+        self._late_throttle = StartThrottle(late, config.cron.catch_up_per_s, now, wall)
         self._jobs: dict[str, TrackedJob] = {}
         self._due: list[tuple[WallMs, str]] = []
         self._reported: SubjectBatcher[LaunchKey] = SubjectBatcher(REPORT_BATCH_S)
@@ -122,7 +122,7 @@ class CronControl:
 
     def problems(self) -> tuple[str, ...]:
         """Return the warnings that `clusterctl status` shows for cron."""
-        return self._launches.backlog_warnings(self._clocks.last.now)
+        return (*self._launches.backlog_warnings(self._clocks.last.now), *self._launches.failed_worker_warnings())
 
     def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Handle an event, then run any work that is due."""

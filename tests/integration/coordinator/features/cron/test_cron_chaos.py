@@ -1,4 +1,4 @@
-"""Per-second jobs while leaders and owners are killed and paused: every second is accounted for, without duplicates.
+"""Per-second jobs while masters and owners are stopped, killed and paused: every second is accounted for, once.
 
 `CRON_CHAOS_SECONDS` sets the length of the campaign (600 by default), and `CHAOS_SEED` the order of the faults.
 """
@@ -63,6 +63,7 @@ def jobs(sink: Path) -> list[records.CronJobSpec]:
     made = [
         _job("never", sink, retry=NEVER, overlap=ALLOW, overlap_limit=100),
         _job("never-long", sink, "sleep 0.7", retry=NEVER, overlap=ALLOW, overlap_limit=100),
+        _job("never-alone", sink, "sleep 4", retry=NEVER, overlap=SKIP),
         _job("lost", sink, "sleep 0.4", retry=ON_LOST, overlap=ALLOW, overlap_limit=100),
         _job("failing", sink, fails_first, retry=ON_FAILURE, overlap=ALLOW, overlap_limit=100),
         _job("queue", sink, "sleep 0.2", retry=ON_LOST, overlap=QUEUE, overlap_limit=5),
@@ -129,6 +130,7 @@ class Faults:
                     self.pause_leader_kill_owner,
                     self.stop_owner,
                     self.stop_leader,
+                    self.kill_masters,
                 ]
                 self._rng.shuffle(self._kinds)
             fault = self._kinds.pop()
@@ -194,7 +196,7 @@ class Faults:
         await pausing
 
     async def stop_owner(self) -> None:
-        """Stop an owner cleanly, which ends its runs, and restart it."""
+        """Stop an owner cleanly, which lets its runs finish, and restart it."""
         owner = await self.owner()
         await asyncio.to_thread(self._cluster.stop, [owner])
         self._cluster.start([owner])
@@ -205,6 +207,14 @@ class Faults:
         await asyncio.to_thread(self._cluster.stop, [leader])
         self._cluster.start([leader])
         await asyncio.to_thread(self._cluster.wait_rejoined, leader)
+
+    async def kill_masters(self) -> None:
+        """Kill every master until the workers' leases have expired."""
+        for master_id in self._cluster.master_ids:
+            self._cluster.kill(master_id)
+        await asyncio.sleep(self._rng.uniform(3.0, 6.0))
+        self._cluster.start(self._cluster.master_ids)
+        await self.leader()
 
     async def _kill(self, daemon_id: str) -> None:
         self._cluster.kill(daemon_id)
@@ -276,7 +286,14 @@ async def chaos(directory: Path, seconds: float, seed: int) -> None:
             launches = await history(client, job_ids)
         cluster.raise_if_dead()
     expected = [
-        Expected(spec.id, spec.retry == NEVER, 3 if spec.python else 1, is_whole=spec.id == "whole") for spec in specs
+        Expected(
+            spec.id,
+            spec.retry == NEVER,
+            3 if spec.python else 1,
+            is_whole=spec.id == "whole",
+            is_alone=spec.id == "never-alone",
+        )
+        for spec in specs
     ]
     happened = ", ".join(f"{count} {name}" for name, count in sorted(faults.done.items()))
     log.info("seed %d: %s; faults: %s", seed, stats(launches, seen), happened)

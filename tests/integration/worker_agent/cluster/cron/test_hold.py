@@ -22,7 +22,7 @@ from tests.integration.worker_agent.cluster.cron.test_launcher import (
     order_of,
 )
 from tests.integration.worker_agent.cluster.cron.test_launcher_stops import CANCELLED, printed, stop_of, until_idle
-from tests.support.waiting import eventually
+from tests.support.waiting import WAIT_S, eventually
 from worker_agent.cluster.cron.command import token_of
 from worker_agent.cluster.cron.launcher import Launcher
 from worker_agent.common.process.finder import is_alive
@@ -150,7 +150,8 @@ async def test_a_held_process_never_runs_without_the_lease(tmp_path: Path, is_to
             has_lease = False
         clock.advance(LEAD_S)
         await until_idle(launcher)
-        assert (reports, is_alive(process), has_run(tmp_path)) == ([], False, False)
+        assert [report.decline for report in reports] == [session_pb2.LAUNCH_DECLINE_BUSY]
+        assert (is_alive(process), has_run(tmp_path)) == (False, False)
     finally:
         await launcher.stop(0.1)
 
@@ -160,7 +161,7 @@ async def test_a_stopping_agent_declines_a_held_launch(desk: Desk, tmp_path: Pat
     order = early(tmp_path)
     await desk.launcher.launch(order)
     process = await held_process(order)
-    await desk.launcher.stop_all("the worker agent is shutting down")
+    await desk.launcher.drain(WAIT_S)
     assert [report.decline for report in desk.reports] == [session_pb2.LAUNCH_DECLINE_BUSY]
     assert (is_alive(process), has_run(tmp_path)) == (False, False)
 

@@ -469,15 +469,17 @@ async def test_running_launches_are_reported_to_a_new_leader(desk: Desk) -> None
     assert desk.launcher.running == 1
 
 
-async def test_stop_all_leaves_no_process_and_no_result(desk: Desk) -> None:
-    """Runs that the agent ends itself have no result: the leader calls them lost."""
+async def test_a_shutdown_stops_a_run_that_outlasts_its_grace(desk: Desk) -> None:
+    """The run is reported as lost, with the cause, and leaves no process."""
     order = script("import time; time.sleep(600)")
     await desk.launcher.launch(order)
     await desk.running(order)
-    await desk.launcher.stop_all("the lease ended", 0.2)
+    await desk.launcher.drain(0.01)
+    assert desk.launcher.running == 1
+    await desk.launcher.stop_all(0.2)
     assert desk.launcher.running == 0
-    assert desk.launcher.pending_reports() == []
-    assert [report.state for report in desk.reports] == [RUNNING]
+    result = await desk.final(order)
+    assert (result.state, result.reason) == (types_pb2.LAUNCH_STATE_LOST, "stopped by a shutdown of w1")
     await nothing_left(token_of(order.launch))
 
 
@@ -526,7 +528,7 @@ async def test_dispatch_over_the_limit_is_declined_at_once(tmp_path: Path) -> No
 
 async def test_dispatches_are_declined_during_shutdown(desk: Desk) -> None:
     """An order that comes after the agent was told to stop goes to another worker without a wait."""
-    desk.launcher.decline_all("the worker agent is shutting down")
+    await desk.launcher.drain(WAIT_S)
     order = script("print('late')")
     await desk.launcher.launch(order)
     answer = await desk.final(order)

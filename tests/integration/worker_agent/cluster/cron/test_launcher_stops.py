@@ -21,7 +21,7 @@ from tests.integration.worker_agent.cluster.cron.test_launcher import (
     order_of,
     script,
 )
-from tests.support.waiting import WAIT_S
+from tests.support.waiting import WAIT_S, eventually
 from worker_agent.cluster.cron.command import key_of, token_of
 from worker_agent.cluster.cron.journal import Begin, LaunchJournal
 from worker_agent.cluster.cron.launcher import Launcher
@@ -102,7 +102,7 @@ async def test_stopping_agent_declines_launches_not_yet_due(tmp_path: Path) -> N
     order = script("")
     order.start_in_ms = 60_000
     await desk.launcher.launch(order)
-    await desk.launcher.stop_all("the worker agent is shutting down")
+    await desk.launcher.drain(WAIT_S)
     [report] = desk.reports
     assert (report.decline, report.reason) == (session_pb2.LAUNCH_DECLINE_BUSY, "the worker agent is shutting down")
     await desk.launcher.stop()
@@ -114,13 +114,13 @@ async def test_stopping_agent_declines_launches_not_yet_due(tmp_path: Path) -> N
 
 
 async def test_waiting_launch_never_starts_after_lease_expiry(desk: Desk) -> None:
-    """What waits for its time when the lease ends has neither a process nor a result."""
+    """What waits for its time when the lease ends is declined, so that it uses up no attempt."""
     order = script("")
     order.start_in_ms = 60_000
     await desk.launcher.launch(order)
     desk.launcher.end_lease("the session lease ended")
     await until_idle(desk.launcher)
-    assert (desk.reports, known(desk)) == ([], set())
+    assert [report.decline for report in desk.reports] == [session_pb2.LAUNCH_DECLINE_BUSY]
 
 
 # The leader's word
@@ -346,6 +346,7 @@ async def test_exit_observed_after_lease_expiry_is_not_a_success(tmp_path: Path)
     gate = tmp_path / "gate"
     order = script(f"import os,time\nwhile not os.path.exists({str(gate)!r}): time.sleep(0.01)")
     await launcher.launch(order)
+    await eventually("the run starts", lambda: bool(reports))
     has_lease = False
     gate.touch()
     await until_idle(launcher)
@@ -357,7 +358,7 @@ async def test_exit_observed_after_lease_expiry_is_not_a_success(tmp_path: Path)
 async def test_nothing_starts_without_a_lease(tmp_path: Path) -> None:
     """An agent that stood still after it had noted a start, until beyond the lease, does not start it then.
 
-    Ordered again it says that it lost the attempt.
+    It declines the attempt, also when that is dispatched again.
     """
     has_lease = True
     desk = Desk(tmp_path)
@@ -372,8 +373,7 @@ async def test_nothing_starts_without_a_lease(tmp_path: Path) -> None:
     await launcher.launch(order)
     await until_idle(launcher)
     await launcher.stop()
-    assert [report.state for report in desk.reports] == [types_pb2.LAUNCH_STATE_LOST]
-    assert launcher.known_launches() == []
+    assert [report.decline for report in desk.reports] == [session_pb2.LAUNCH_DECLINE_BUSY] * 2
     assert not witness.exists()
 
 
@@ -410,7 +410,8 @@ async def test_launcher_failure_makes_the_run_lost(desk: Desk, monkeypatch: pyte
     monkeypatch.setattr(Launcher, "_supervise", break_down)
     # For a moment after its start a process shows no environment to be found by.
     monkeypatch.setattr(finder, "find_runs", lambda run_ids: [])
-    order = script("import time; time.sleep(600)")
+    # A test that runs beside this one may have an orphan with the default token.
+    order = script("import time; time.sleep(600)", at=1_767_268_900_001)
     await desk.launcher.launch(order)
     await until_idle(desk.launcher)
     assert known(desk) == set()

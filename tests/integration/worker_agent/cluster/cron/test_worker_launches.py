@@ -126,13 +126,11 @@ async def test_the_end_of_the_lease_ends_the_run(tmp_path: Path, master: FakeMas
         again = await master.session()
         assert list(again.hello.launches) == []
         await heartbeat_names(again)
-        # The run never restarts. A repeated dispatch is reported as LOST, and a stop as CANCELLED.
+        # The run never restarts. It did start, so not even a stop may report it as cancelled.
         await again.say(launch_dispatch=order_of(RUNS_ON))
         assert (await again.next("launch_report")).state == types_pb2.LAUNCH_STATE_LOST
         await again.say(launch_stop=session_pb2.LaunchStop(token=TOKEN, reason="given up"))
-        report = await again.next("launch_report")
-        assert report.state == types_pb2.LAUNCH_STATE_CANCELLED
-        assert report.reason == "given up; the worker had already aborted the run without a result"
+        assert (await again.next("launch_report")).state == types_pb2.LAUNCH_STATE_LOST
 
 
 @pytest.mark.full

@@ -52,9 +52,12 @@ class Host:
 
 
 @asynccontextmanager
-async def host(directory: Path, lease_s: float = LEASE_S, grace_s: float = GRACE_S) -> AsyncIterator[Host]:
+async def host(
+    directory: Path, lease_s: float = LEASE_S, grace_s: float = GRACE_S, timeout_without_lease_s: float = 0.0
+) -> AsyncIterator[Host]:
     """One that runs, in a process group of its own; what it leaves in spite of all is killed."""
-    command = [sys.executable, "-m", "tests.support.launcher_host", str(directory), str(lease_s), str(grace_s)]
+    arguments = (directory, lease_s, grace_s, timeout_without_lease_s)
+    command = [sys.executable, "-m", "tests.support.launcher_host", *map(str, arguments)]
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, start_new_session=True)
     assert process.stdout is not None
@@ -192,7 +195,7 @@ def test_agent_is_considered_stalled_after_lease_expiry() -> None:
     assert agent_state.hung_in_s(99.0, 0.5) == math.inf, "nothing runs"
     agent_state.apply(b"begin a")
     assert agent_state.hung_in_s(99.0, 0.5) == 1.5
-    agent_state.mark_stopped()
+    assert agent_state.take_expired(100.0) == {"a"}
     assert agent_state.hung_in_s(200.0, 0.5) == math.inf, "it was acted on"
     agent_state.apply(b"lease 300.0")
     assert agent_state.hung_in_s(299.0, 0.5) == 1.5
@@ -213,6 +216,20 @@ async def test_runs_of_a_stalled_agent_end_with_its_lease(tmp_path: Path) -> Non
             assert is_alive(it.watchdog), "the agent may go on"
         finally:
             os.kill(it.process.pid, signal.SIGCONT)
+
+
+@pytest.mark.full
+@posix_only
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP] if os.name == "posix" else [])
+async def test_a_run_without_a_retry_ends_at_its_timeout_without_its_agent(tmp_path: Path, fault: int) -> None:
+    """It outlasts the lease of a dead or stalled agent, but not the time for which the leader waits."""
+    timeout_s = 3.0
+    began_s = monotonic_s()
+    async with host(tmp_path, lease_s=1.0, timeout_without_lease_s=timeout_s) as it:
+        it.process.send_signal(fault)
+        async with asyncio.timeout(timeout_s + WAIT_S):
+            await asyncio.gather(wait_for_exit(it.run), wait_for_exit(it.child))
+        assert monotonic_s() > began_s + timeout_s
 
 
 @pytest.mark.skipif(not watchdog_main.HAS_PROC, reason="other platforms use psutil")

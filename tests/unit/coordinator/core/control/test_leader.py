@@ -24,6 +24,7 @@ from coordinator.core.control.interface import (
 )
 from coordinator.core.control.leader import MOVES_PAUSE_S_MIN, PAUSE_S_MIN, LeaderControl
 from coordinator.features.cron.actions import SendLaunch, StopLaunch
+from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.cron.scheduler.controller import REPORT_BATCH_S
@@ -111,21 +112,25 @@ def test_later_leader_with_the_same_configuration_changes_nothing() -> None:
     assert operations(scene.advance()) == []
 
 
-def test_jobs_of_the_configuration_follow_the_file_unless_the_api_changed_them() -> None:
-    """Jobs edited or removed in the file are updated or deleted; jobs changed through the API are left alone."""
-    other, third = replace(LOOP, id="other"), replace(LOOP, id="third")
-    scene = Scene(replace(CONFIG, cron=CronSettings(jobs=(LOOP, other, third))))
+def test_jobs_of_the_configuration_follow_the_file() -> None:
+    """The file's jobs are updated or deleted with it. It takes over a job of the API with the same id, and no other."""
+    other = replace(LOOP, id="other")
+    scene = Scene(replace(CONFIG, cron=CronSettings(jobs=(LOOP, other))))
     scene.settle(scene.advance())
-    by_api = types_pb2.CronJobSpec(id="third", schedule="1 1 * * *", command=["true"])
-    scene.settle(scene.run(apply_job=command_pb2.ApplyJob(spec=by_api, source="api")))
+    scene.settle(scene.run(set_cluster_version=command_pb2.SetClusterVersion(version=2)))
+    for job_id in ("edited", "same", "unrelated"):
+        by_api = job_spec_to_proto(replace(LOOP, id=job_id))
+        scene.settle(scene.run(apply_job=command_pb2.ApplyJob(spec=by_api, source="api")))
     changed = replace(LOOP, schedule="0 6 * * *")
-    scene.begin(replace(CONFIG, cron=CronSettings(jobs=(changed, third))))
-    done = scene.settle(scene.advance())
-    assert sorted(operations(done)) == ["apply_job", "delete_job"]
+    in_file = (changed, replace(changed, id="edited"), replace(LOOP, id="same"))
+    scene.begin(replace(CONFIG, cron=CronSettings(jobs=in_file)))
+    scene.settle(scene.advance())
     jobs = JOBS.of(scene.machine.state)
     assert {job.id: (job.spec.schedule, job.source) for job in jobs.values()} == {
         "loop": ("0 6 * * *", "config"),
-        "third": ("1 1 * * *", "api"),
+        "edited": ("0 6 * * *", "config"),
+        "same": (LOOP.schedule, "config"),
+        "unrelated": (LOOP.schedule, "api"),
     }
 
 

@@ -341,6 +341,22 @@ def test_goodbye_without_a_drain_fails_over_at_once() -> None:
     assert (operations(back), welcomes(back)) == (["register_node"], [2])
 
 
+def test_a_planned_stop_is_recorded_until_the_worker_is_down() -> None:
+    """A master of cluster version 1 could not apply the command, so it waits for version 2."""
+    scene = Scene()
+    scene.join(1, "w1")
+    stopping = heartbeat(1, "w1", 2)
+    stopping.heartbeat.metrics.is_stopping = True
+    assert operations(scene.tell(stopping)) == []
+    scene.run(set_cluster_version=command_pb2.SetClusterVersion(version=2))
+    assert operations(scene.settle(scene.tell(stopping))) == ["set_node_stopping"]
+    assert operations(scene.tell(stopping)) == []
+
+    scene.settle(scene.tell(GoodbyeReceived(1, "w1", "asked")))
+    scene.settle(scene.tell(SessionOpened(2, hello("w1", "2"))))
+    assert not scene.machine.state.nodes["w1"].is_stopping
+
+
 def test_a_goodbye_that_fails_is_tried_again() -> None:
     """After a Goodbye, ExpireNode is proposed until it is applied."""
     scene = Scene()

@@ -129,27 +129,64 @@ def _pause(harness: CronHarness, *, everything: bool) -> str:
 
 @pytest.mark.parametrize("everything", [False, True])
 def test_pause_withdraws_launches_that_are_not_yet_due(everything: bool) -> None:
-    """The worker is told not to start it; a due launch that may have started is not stopped."""
+    """Only the worker knows what has started, so each launch is recalled, and none is stopped."""
     harness = leading(overlap=OverlapPolicy.ALLOW)
     harness.advance(1.1)
     assert harness.event_log() == [(1, "COMMITTED"), (2, "COMMITTED")]
     reason = _pause(harness, everything=everything)
-    unconditional = [stop for stop in harness.stops if not stop.only_if_pending]
-    assert unconditional == [StopLaunch("w1", "tick", harness.launch(2).scheduled_at_ms, 1, reason)]
+    assert [(stop.reason, stop.only_if_pending) for stop in harness.stops] == [(reason, True)] * 2
     harness.report("w1", report_of(harness.launch(2), LaunchState.CANCELLED, has_started=False))
     assert harness.event_log() == [(1, "COMMITTED"), (2, "CANCELLED")]
 
 
+@pytest.mark.parametrize(
+    "withdraw",
+    [
+        lambda harness: _pause(harness, everything=False),
+        lambda harness: _pause(harness, everything=True),
+        lambda harness: _edit(harness, schedule="0 0 * * *"),
+    ],
+)
+def test_a_run_that_starts_while_it_is_withdrawn_keeps_its_result(withdraw: Callable[[CronHarness], object]) -> None:
+    """The change is committed just before the due time, and reaches the worker just after it."""
+    harness = leading()
+    harness.advance(0.5)
+    withdraw(harness)
+    harness.advance(0.01)
+    harness.finish(harness.orders[0])
+    assert all(stop.only_if_pending for stop in harness.stops)
+    assert (harness.launch(1).state, harness.launch(1).cancel_reason) == (LaunchState.SUCCEEDED, "")
+
+
 @pytest.mark.parametrize("standbys", [("w2",), ()])
-def test_pause_cancels_an_early_launch_that_lost_its_worker(standbys: tuple[str, ...]) -> None:
-    """A pause also cancels an early launch that was reassigned or is waiting for a worker."""
+@pytest.mark.parametrize("is_paused_first", [False, True])
+def test_a_launch_that_never_started_is_not_retried_after_a_pause(
+    standbys: tuple[str, ...], is_paused_first: bool
+) -> None:
+    """Its worker may have started it unseen, so it ends as lost and not as cancelled."""
     harness = leading(workers=("w1", *standbys))
-    harness.advance(0.1)
-    harness.expire("w1")
-    assert harness.launch(1).state is (LaunchState.COMMITTED if standbys else LaunchState.WAITING)
-    harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=True))
-    assert [(stop.node_id, stop.attempt) for stop in harness.stops] == [(standby, 2) for standby in standbys]
-    assert harness.launch(1).cancel_reason == "the job was paused"
+    harness.advance(0.6)
+    if not is_paused_first:
+        harness.expire("w1")
+    _pause(harness, everything=False)
+    dispatched = len(harness.orders)
+    if is_paused_first:
+        harness.expire("w1")
+    elif standbys:
+        harness.report("w2", report_of(harness.launch(1), LaunchState.CANCELLED, has_started=False))
+    harness.advance(30)
+    assert len(harness.orders) == dispatched
+    launch = harness.launch(1)
+    assert (launch.state, launch.reason) == (LaunchState.LOST, "w1 is down; the job was paused")
+
+
+def test_a_pause_replays_as_before_in_a_log_of_cluster_version_1() -> None:
+    """Masters of 0.1.0 mark a launch that is not yet due, so a newer master beside them must do the same."""
+    harness = CronHarness(every_second(), cluster_version=1)
+    harness.lead(commit_ahead_s=AHEAD_S)
+    harness.advance(0.6)
+    reason = _pause(harness, everything=False)
+    assert harness.launch(1).cancel_reason == reason
 
 
 def test_a_deleted_job_does_not_start_any_more() -> None:
@@ -158,7 +195,7 @@ def test_a_deleted_job_does_not_start_any_more() -> None:
     harness.advance(0.001)
     key = harness.launch(1).key
     harness.accept(delete_job=command_pb2.DeleteJob(job_id="tick"))
-    assert harness.stops == [StopLaunch("w1", *key, 1, "the job was deleted")]
+    assert harness.stops == [StopLaunch("w1", *key, 1, "the job was deleted", only_if_pending=True)]
 
 
 def test_recreated_job_keeps_its_first_scheduled_time() -> None:
@@ -254,8 +291,8 @@ def test_a_time_that_has_left_the_schedule_is_cancelled() -> None:
     harness = leading()
     harness.advance(0.2)
     _edit(harness, schedule="*/2 * * * * *")
-    assert harness.launch(1).cancel_reason == "the schedule was changed"
     harness.report("w1", report_of(harness.launch(1), LaunchState.CANCELLED, has_started=False))
+    assert harness.launch(1).cancel_reason == "the schedule was changed"
     harness.advance(1.0)
     assert harness.event_log() == [(1, "CANCELLED"), (2, "COMMITTED")]
 
@@ -285,7 +322,7 @@ def test_attempt_lost_in_an_agent_restart_is_retried_at_once() -> None:
     """A restarted agent reports the run as lost, so the retry does not wait for `dispatch_timeout_s`."""
     harness = leading()
     harness.advance(0.1)
-    harness.report("w1", report_of(harness.launch(1), LaunchState.LOST))
+    harness.report("w1", report_of(harness.launch(1), LaunchState.LOST, has_started=False))
     launch = harness.launch(1)
     assert (launch.state, launch.attempt, launch.worker) == (LaunchState.COMMITTED, 2, "w2")
     assert "w1 lost the run" in launch.earlier_attempts[0].reason

@@ -400,11 +400,12 @@ def test_an_unconfirmed_dispatch_is_resent_to_the_same_worker() -> None:
 
 def test_launch_is_lost_after_its_last_attempt() -> None:
     """After the last attempt the launch is lost, and says so."""
-    harness = CronHarness(every_second(attempts_max=2))
+    harness = CronHarness(every_second(attempts_max=2, timeout_s=1.0))
     harness.lead(dispatch_timeout_s=5.0)
     harness.advance(1)
     harness.expire("w1")
     harness.expire("w2")
+    harness.advance(11)
     launch = harness.launch(1)
     assert (launch.attempt, launch.state) == (2, LaunchState.LOST)
     assert launch.reason == "w2 is down; attempt 2 was the last"
@@ -418,9 +419,9 @@ def test_retry_never_policy_keeps_the_launch_on_its_worker() -> None:
     harness.suspect("w1")
     harness.advance(20)
     assert harness.launch(1).state is LaunchState.COMMITTED  # The worker may still report.
-    harness.expire("w1")
+    harness.shut_down("w1")
     launch = harness.launch(1)
-    assert (launch.state, launch.attempt, launch.reason) == (LaunchState.LOST, 1, "w1 is down")
+    assert (launch.state, launch.attempt, launch.reason) == (LaunchState.LOST, 1, "w1 was shut down")
     assert {order.node_id for order in harness.orders if order.launch.scheduled_at_ms == START_MS + 1_000} == {"w1"}
 
 

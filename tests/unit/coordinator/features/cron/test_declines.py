@@ -107,7 +107,7 @@ def test_result_of_an_abandoned_attempt_frees_its_slot() -> None:
     harness = CronHarness(minutely(retry=RetryPolicy.NEVER, start_deadline_s=2.0), workers=("w1",))
     harness.lead()
     harness.advance(65)
-    harness.expire("w1")
+    harness.shut_down("w1")
     harness.add_worker("w1")
     assert attempts(harness) == [(1, "w1", "LOST")]
     given_up = harness.orders[0].launch
@@ -175,7 +175,7 @@ def test_declines_do_not_count_as_attempts() -> None:
     harness.expire("w2")
     harness.advance(2)
     assert attempts(harness) == [(2, "w2", "LOST"), (3, "w3", "COMMITTED")]
-    harness.expire(harness.orders[-1].node_id)
+    harness.shut_down(harness.orders[-1].node_id)
     launch = harness.launch(60)
     assert (launch.attempt, launch.state) == (3, LaunchState.LOST)
     assert launch.reason.endswith("attempt 3 was the last")

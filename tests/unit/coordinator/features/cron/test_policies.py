@@ -105,7 +105,7 @@ def test_a_queued_launch_that_finds_no_worker_is_missed() -> None:
         harness.expire(worker)
     harness.advance(10)  # No deadline applies while the previous run continues.
     assert harness.launch(2).state is LaunchState.WAITING
-    harness.expire("w1")
+    harness.shut_down("w1")
     harness.advance(4.9)
     assert harness.launch(2).state is LaunchState.WAITING
     harness.advance(0.2)

@@ -9,7 +9,7 @@ from coordinator.common.model import WallMs
 from coordinator.features.cron.actions import StopLaunch
 from coordinator.features.cron.launches.retries import retry_delay_ms
 from coordinator.features.cron.model import CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
-from tests.support.drivers.cron import START_MS, CronHarness, report_of
+from tests.support.drivers.cron import OUTLASTED_S, START_MS, CronHarness, report_of
 
 
 def minutely(**fields: object) -> CronJobSpec:
@@ -45,6 +45,7 @@ def test_an_owner_lost_before_the_start(retry: RetryPolicy) -> None:
     assert attempts(harness) == [(1, "w1", "COMMITTED")]
     harness.expire("w1")
     if retry is RetryPolicy.NEVER:
+        harness.advance(OUTLASTED_S)
         assert attempts(harness) == [(1, "w1", "LOST")]
         assert harness.launch(60).reason == "w1 is down"
         assert len(harness.orders) == 1
@@ -61,8 +62,8 @@ def test_an_owner_lost_during_the_run(retry: RetryPolicy) -> None:
     assert attempts(harness) == [(1, "w1", "RUNNING")]
     harness.expire("w1")
     if retry is RetryPolicy.NEVER:
+        harness.advance(OUTLASTED_S)
         assert attempts(harness) == [(1, "w1", "LOST")]
-        harness.advance(30)
         assert len(harness.orders) == 1
         return
     assert attempts(harness) == [(1, "w1", "LOST"), (1, "", "WAITING")]
@@ -76,7 +77,7 @@ def test_an_owner_lost_during_the_run(retry: RetryPolicy) -> None:
 
 @pytest.mark.parametrize("retry", RetryPolicy)
 def test_an_owner_lost_after_the_run_and_before_its_report(retry: RetryPolicy) -> None:
-    """A result that arrives after the run was declared lost is refused."""
+    """A late result is refused if a retry has replaced the run, and counts otherwise."""
     harness = ordered(start=True, retry=retry)
     harness.expire("w1")
     harness.add_worker("w1", incarnation="2")
@@ -84,8 +85,8 @@ def test_an_owner_lost_after_the_run_and_before_its_report(retry: RetryPolicy) -
     harness.open_session("w1", result, session=2)
     ack = harness.acks[-1]
     if retry is RetryPolicy.NEVER:
-        assert ack.refusal == "the launch has ended as LOST"
-        assert attempts(harness) == [(1, "w1", "LOST")]
+        assert ack.refusal == ""
+        assert attempts(harness) == [(1, "w1", "SUCCEEDED")]
     else:
         assert ack.refusal == "attempt 1 was abandoned; the current attempt is 2"
         harness.advance(1.2)

@@ -162,7 +162,8 @@ async def test_prune_deletes_only_api_jobs_missing_from_the_request(service: Cro
     in_file = CronJobSpec(id="edited", schedule="0 * * * *", command=("true",))
     master.config = ClusterConfig(cron=CronSettings(jobs=(in_file,)))
     await master.run(apply_job=command_pb2.ApplyJob(spec=spec("configured"), source="config"))
-    await apply_jobs(service, spec("edited"), spec("kept"), spec("old"), spec("older"))
+    await master.run(apply_job=command_pb2.ApplyJob(spec=spec("edited"), source="api"))
+    await apply_jobs(service, spec("kept"), spec("old"), spec("older"))
     dry = await apply_jobs(service, spec("kept"), spec("new"), prune=True, dry_run=True)
     assert (list(dry.created), list(dry.deleted), list(dry.unchanged)) == (["new"], ["old", "older"], ["kept"])
     assert sorted(JOBS.of(master.state)) == ["configured", "edited", "kept", "old", "older"]
@@ -171,6 +172,22 @@ async def test_prune_deletes_only_api_jobs_missing_from_the_request(service: Cro
     assert list(done.deleted) == ["old", "older"]
     assert [command.request_id for command in master.commands[-3:]] == ["r/new", "r/old", "r/older"]
     assert sorted(JOBS.of(master.state)) == ["configured", "edited", "kept", "new"]
+
+
+async def test_the_api_changes_no_job_that_would_be_changed_back(service: CronService, master: OneMaster) -> None:
+    """A job of cluster.toml can only be paused, or applied unchanged. An app's job can be replaced, but not deleted."""
+    await master.run(apply_job=command_pb2.ApplyJob(spec=spec("configured"), source="config"))
+    await master.run(apply_job=command_pb2.ApplyJob(spec=spec("loop"), source="app"))
+    with pytest.raises(Refused, match=r"cluster\.toml.*cron pause configured"):
+        await apply_jobs(service, spec("other"), spec("configured", timeout_s=5))
+    for job_id, source in (("configured", "cluster.toml"), ("loop", "the app")):
+        with pytest.raises(Refused, match=f"{source}.*cron pause {job_id}"):
+            await service.DeleteJob(cron_pb2.DeleteJobRequest(job_id=job_id), CALL)
+    assert sorted(JOBS.of(master.state)) == ["configured", "loop"]
+
+    assert list((await apply_jobs(service, spec("configured"))).unchanged) == ["configured"]
+    await service.SetJobPaused(cron_pb2.SetJobPausedRequest(job_id="configured", paused=True), CALL)
+    assert list((await apply_jobs(service, spec("loop", timeout_s=5))).changed) == ["loop"]
 
 
 async def test_list_counts_running_and_waiting_launches(service: CronService, master: OneMaster) -> None:
