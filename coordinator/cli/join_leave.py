@@ -26,6 +26,7 @@ from coordinator.common.console.output import join_lines
 from coordinator.common.console.progress import Progress, wait_until
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.discovery.consul_access import load_access
+from coordinator.common.discovery.consul_entries import Entry, parse_health, parse_service
 from coordinator.common.model.errors import ConfigError, Forbidden, IndefiniteError
 from coordinator.common.rpc.locator import quickstart_config, state_directory
 from coordinator.common.runtime.data_format import check_format
@@ -199,7 +200,7 @@ def leave(session: Session, node: str, *, directory: Path | None, timeout_s: flo
         return
     if process is not None:
         session.say(f"{'stopped' if stop_process(process) else 'killed'} process {process.pid}")
-    _wait_deregistered(session, cluster, node)
+    _wait_deregistered(session, cluster, node, record=view.node if view else None)
 
 
 def _check_drain(client: ClusterClient, node: str) -> int:
@@ -362,7 +363,7 @@ def wait_drained(client: ClusterClient, node: str, timeout_s: float, force: bool
     return f"{summary}; {remaining}" if force and (remaining := drain.left_behind()) else summary
 
 
-def _wait_deregistered(session: Session, config: ClusterConfig, node: str) -> None:
+def _wait_deregistered(session: Session, config: ClusterConfig, node: str, *, record: records.Node | None) -> None:
     client = session.client(ClusterClient)
 
     def pending() -> str | None:
@@ -378,8 +379,9 @@ def _wait_deregistered(session: Session, config: ClusterConfig, node: str) -> No
     if config.discovery.backend != "consul":
         session.say(f"{node} is deregistered from the masters")
         return
+    cluster_id = client.status().cluster_id
     try:
-        _deregister_from_consul(config, node)
+        _deregister_from_consul(config, node, cluster_id=cluster_id, record=record)
     except (LocalError, ConfigError) as error:
         # The worker has left all the same. Its entry fails its check, and so expires.
         session.say(f"{node} is deregistered from the masters; Consul may list it for another hour: {error}")
@@ -387,20 +389,23 @@ def _wait_deregistered(session: Session, config: ClusterConfig, node: str) -> No
         session.say(f"{node} is deregistered from the masters and Consul")
 
 
-def _deregister_from_consul(config: ClusterConfig, node: str) -> None:
+def _deregister_from_consul(config: ClusterConfig, node: str, *, cluster_id: str, record: records.Node | None) -> None:
     """Remove the entry of a worker that has crashed, or has stopped in maintenance mode. Raises LocalError."""
     access = load_access(config.discovery.consul, os.environ)
-    service_id = f"{config.name}-{node}"
-    local_services = consul_get(access, "/v1/agent/services")
-    if isinstance(local_services, dict) and service_id in local_services:
-        consul_put(access, f"/v1/agent/service/deregister/{quote(service_id)}")
-    elif consul_lists(config, node):
+    members = {node: record} if record else {}
+
+    def is_own(entry: Entry) -> bool:
+        return entry.daemon_id == node and entry.belongs_to(cluster_id, members)
+
+    services: Any = consul_get(access, "/v1/agent/services")
+    local_entries = [entry for entry in map(parse_service, services.values()) if is_own(entry)]
+    for entry in local_entries:
+        consul_put(access, f"/v1/agent/service/deregister/{quote(entry.service_id)}")
+    if local_entries:
+        return
+    results: Any = consul_get(access, f"/v1/health/service/{config.discovery.consul.worker_service}")
+    remote = next(filter(is_own, parse_health(results)), None)
+    if remote is not None:
         # Removing it from the catalog would not last, because its agent would put it back.
-        raise LocalError(f"it is registered at another agent; run `consul services deregister -id={service_id}` there")
-
-
-def consul_lists(config: ClusterConfig, node: str) -> bool:
-    """Return whether the worker is in Consul's catalog. Raises LocalError."""
-    consul = config.discovery.consul
-    entries = consul_get(load_access(consul, os.environ), f"/v1/catalog/service/{consul.worker_service}")
-    return isinstance(entries, list) and any(entry["ServiceID"] in (f"{config.name}-{node}", node) for entry in entries)
+        command = f"consul services deregister -id={remote.service_id}"
+        raise LocalError(f"it is registered at the agent of node {remote.node}; run `{command}` there")

@@ -131,6 +131,7 @@ class MasterDaemon:
         self._raft.on_transition(lambda transition: self._follow_members(transition.state.members))
         self._usage = health_view.UsageMeter(Path(config.data_directory))
         self._discovery = make_discovery(config)
+        self._raft.on_transition(lambda transition: self._follow_cluster_id(transition.state.cluster_id))
         self._metrics.registry.register(ConsulCollector(self._discovery))
         self._event_log = EventLog(self._raft, self._stopping)
         self._driver: LeaderDriver = LeaderDriver(
@@ -183,6 +184,7 @@ class MasterDaemon:
             self._follow_members(self._raft.state.members)
             self._raft.fatal.add_done_callback(self._on_raft_fatal)
             await self._server.start()
+            self._follow_cluster_id(self._raft.state.cluster_id)
             await self._discovery.start()
             own = (self._watch(), self._log_stalls(), self._admission.measure_queue(self._probe_own_port))
             for work in (*own, *(run(self._master) for part in server_parts() for run in part.tasks)):
@@ -345,6 +347,10 @@ class MasterDaemon:
             view, self._raft.status(), self._raft.state, usage, self._clock.wall_ms()
         )
         return code, with_consul_state(document, self._discovery.consul_state)
+
+    def _follow_cluster_id(self, applied_id: str) -> None:
+        # After a restart the disk has the id before the log is applied again. At bootstrap the state has it first.
+        self._discovery.set_cluster_id(self._raft.cluster_id or applied_id)
 
     async def _watch(self) -> None:
         """Publish changes of readiness and leadership to the health service and discovery."""

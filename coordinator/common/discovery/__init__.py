@@ -19,6 +19,8 @@ def make_discovery(config: ClusterConfig) -> Discovery:
             # Imported lazily: the client library accounts for a quarter of a daemon's startup time.
             from coordinator.common.discovery.consul import ConsulDiscovery
 
-            return ConsulDiscovery(config.discovery.consul, config.masters, config.name)
+            return ConsulDiscovery(
+                config.discovery.consul, config.masters, config.name, verifies_masters=config.security.mode == "mtls"
+            )
         case unknown:
             raise ConfigError([f'discovery.backend = "{unknown}" is not known; use "embedded" or "consul"'])

@@ -11,7 +11,10 @@ Query results are cached under three rules:
    and be checked again. A restarted Consul shows every instance as critical, or none at all, which says nothing about
    the workers. Health is also unknown while Consul rejects the query, for example after a token is revoked, because the
    cached result would never be refreshed.
-3. Only instances whose metadata names this cluster count, so clusters can share one Consul.
+3. Only this cluster's entries count (see consul_entries.py), so clusters can share one Consul.
+
+A daemon registers once it knows its cluster's id. A master learns it at bootstrap. A new worker learns it from the
+leader's Welcome, which precedes its admission.
 
 A daemon that crashes and returns on another agent leaves its entry on the first, which it cannot reach. That entry's
 check names the earlier process, so it fails even if the address is the same, and the agent drops it after
@@ -32,22 +35,30 @@ import logging
 import os
 import random
 import re
-from dataclasses import dataclass
+from collections.abc import Mapping
 from typing import Any
 
 from consul import Check
 from consul.exceptions import ACLDisabled, ACLPermissionDenied, BadRequest, ClientError
 
 from coordinator.common.config.settings import ClusterConfig, ConsulSettings, MasterSettings
+from coordinator.common.discovery import consul_entries
 from coordinator.common.discovery.consul_access import load_access
 from coordinator.common.discovery.consul_client import ConsulClient
-from coordinator.common.discovery.interface import ConsulState, HealthySet, LayerCheck, MasterAddress, Registration
+from coordinator.common.discovery.consul_entries import LAYER_CHECK_PREFIX, Entry, parse_health, parse_service
+from coordinator.common.discovery.interface import (
+    Addressed,
+    ConsulState,
+    HealthySet,
+    LayerCheck,
+    MasterAddress,
+    OtherCluster,
+    Registration,
+)
 from coordinator.common.runtime.backoff import Backoff
 
 logger = logging.getLogger(__name__)
 
-LEADER_TAG = "leader"
-LAYER_CHECK_PREFIX = "layer:"
 MEMBERSHIP_CHECK_PREFIX = "service:"
 SERVICE_MAINTENANCE_PREFIX = "_service_maintenance:"
 NODE_MAINTENANCE_CHECK = "_node_maintenance"
@@ -68,18 +79,8 @@ META_VALUE_CHARACTERS_MAX = 512
 """Length to which service metadata values are truncated, because Consul rejects longer ones."""
 
 
-@dataclass(frozen=True, slots=True)
-class ServiceInstance:
-    """One instance of a service, as reported by Consul."""
-
-    id: str
-    grpc_address: str
-    is_passing: bool
-    tags: frozenset[str]
-
-
 class ConsulDiscovery:
-    """The Consul implementation of `Discovery`."""
+    """The Consul implementation of `Discovery`. `verifies_masters` says whether the cluster uses TLS."""
 
     def __init__(
         self,
@@ -87,11 +88,15 @@ class ConsulDiscovery:
         masters: tuple[MasterSettings, ...],
         cluster_name: str,
         rng: random.Random | None = None,
+        *,
+        verifies_masters: bool = False,
     ) -> None:
         self._settings = settings
         self._access = load_access(settings, os.environ)
         self._configured = tuple(MasterAddress(master.id, master.grpc_address) for master in masters)
         self._cluster_name = cluster_name
+        self._cluster_id = ""
+        self._verifies_masters = verifies_masters
         self._rng = rng or random.Random()
         self._client: ConsulClient | None = None
         self._desired: Registration | None = None
@@ -100,8 +105,8 @@ class ConsulDiscovery:
         self._has_stale_entries: bool | None = None
         """Whether the catalog has ever listed this daemon on another node; None until it has been asked."""
         self._has_changed = asyncio.Event()
-        self._views: dict[str, tuple[ServiceInstance, ...] | None] = {}
-        """The instances that Consul last reported, by watched service name; None before the first response."""
+        self._views: dict[str, tuple[Entry, ...] | None] = {}
+        """The last reported entries of all clusters, by watched service name; None before the first response."""
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._failing: dict[str, str] = {}
         """Consul's error, or "" if it did not respond, by the name of each background task whose request failed."""
@@ -134,7 +139,7 @@ class ConsulDiscovery:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            if desired is not None:
+            if desired is not None and self._cluster_id:
                 async with asyncio.timeout(STOP_TIMEOUT_S):
                     await self._deregister(client, self._service_id(desired))
         except Exception as error:
@@ -154,30 +159,49 @@ class ConsulDiscovery:
             self._client.token = config.discovery.consul.token or None
             self._has_changed.set()
 
+    def set_cluster_id(self, cluster_id: str) -> None:
+        """Say which cluster this daemon belongs to. It is registered once the id is not empty."""
+        if cluster_id != self._cluster_id:
+            self._cluster_id = cluster_id
+            self._has_changed.set()
+
     async def masters(self) -> tuple[MasterAddress, ...]:
         """Return the leader, then healthy masters, unhealthy masters, and those known only from the configuration."""
-        seen = self._views.get(self._settings.coordinator_service) or ()
-        found: dict[str, MasterAddress] = {}
-        for instance in sorted(seen, key=lambda entry: (not entry.is_passing, LEADER_TAG not in entry.tags, entry.id)):
-            is_leader = instance.is_passing and LEADER_TAG in instance.tags
-            found.setdefault(instance.id, MasterAddress(instance.id, instance.grpc_address, is_leader=is_leader))
-        for master in self._configured:
-            found.setdefault(master.id, master)
-        return tuple(found.values())
+        return consul_entries.masters_to_try(
+            self._views.get(self._settings.coordinator_service) or (),
+            cluster_id=self._cluster_id,
+            cluster_name=self._cluster_name,
+            configured=self._configured,
+            verifies_masters=self._verifies_masters,
+        )
 
     async def register(self, registration: Registration) -> None:
         """Set the desired registration. A background task sends it to Consul."""
         self._desired = registration
         self._has_changed.set()
 
-    def healthy(self, service: str) -> HealthySet:
+    def healthy(self, service: str, members: Mapping[str, Addressed]) -> HealthySet:
         """Return this cluster's instances whose membership checks pass. The first call starts watching the service."""
         self._watch(service)
-        view = self._views.get(service)
-        is_trusted = self._client is not None and not self._failing and self._loop_time_s() >= self._trusted_from_s
-        if view is None or not is_trusted:
+        view = self._trusted_view(service)
+        if view is None:
             return HealthySet(known=False, refusal=self._failing.get(service, ""))
-        return HealthySet(known=True, ids=frozenset(instance.id for instance in view if instance.is_passing))
+        own = (entry for entry in view if entry.belongs_to(self._cluster_id, members))
+        return HealthySet(known=True, ids=frozenset(entry.daemon_id for entry in own if entry.is_passing))
+
+    def clusters_with_same_name(self, masters: Mapping[str, Addressed]) -> tuple[OtherCluster, ...]:
+        """Return the other running clusters that have this one's name; none while health is unknown."""
+        return consul_entries.clusters_with_same_name(
+            self._trusted_view(self._settings.coordinator_service) or (),
+            cluster_id=self._cluster_id,
+            cluster_name=self._cluster_name,
+            masters=masters,
+        )
+
+    def _trusted_view(self, service: str) -> tuple[Entry, ...] | None:
+        """Return a service's entries, or None while their health is unknown."""
+        is_trusted = self._client is not None and not self._failing and self._loop_time_s() >= self._trusted_from_s
+        return self._views.get(service) if is_trusted else None
 
     @property
     def consul_state(self) -> ConsulState:
@@ -214,13 +238,15 @@ class ConsulDiscovery:
     async def _reconcile(self, client: ConsulClient) -> None:
         """Register the service unless the Consul agent already has an identical entry with the current token."""
         desired = self._desired
-        if desired is None:
+        if desired is None or not self._cluster_id:
             await client.status.leader()
             return
         service_id = self._service_id(desired)
         host, _, port = desired.grpc_address.rpartition(":")
         address, tags, meta = host.strip("[]"), list(desired.tags), self._meta(desired)
-        actual = (await client.agent.services(filter_expr=f'ID == "{service_id}"')).get(service_id)
+        legacy_id = f"{self._cluster_name}-{desired.id}"  # As in version 0.1.0, so it may be another cluster's.
+        services = await client.agent.services(filter_expr=f'ID == "{service_id}" or ID == "{legacy_id}"')
+        actual = services.get(service_id)
         actual_checks = await _read_checks(client, service_id)
         check_ids = set(actual_checks)
         self.is_in_maintenance = bool(check_ids & {SERVICE_MAINTENANCE_PREFIX + service_id, NODE_MAINTENANCE_CHECK})
@@ -252,23 +278,38 @@ class ConsulDiscovery:
         for check_id in check_ids - desired_ids:
             if check_id.startswith((MEMBERSHIP_CHECK_PREFIX, LAYER_CHECK_PREFIX)):
                 await client.agent.check.deregister(check_id)
+        legacy = services.get(legacy_id)
+        if legacy is not None and parse_service(legacy).belongs_to(self._cluster_id, {desired.id: desired}):
+            await self._replace_entry(client, old_id=legacy_id, new_id=service_id)
         # The query costs Consul a pass over all instances, so only a daemon that has moved repeats it.
         own_check = actual_checks.get(MEMBERSHIP_CHECK_PREFIX + service_id)
         if own_check and self._has_stale_entries is not False:
             await self._remove_stale_entries(client, desired, own_node=own_check["Node"])
 
+    async def _replace_entry(self, client: ConsulClient, *, old_id: str, new_id: str) -> None:
+        """Remove the entry that this daemon had at this agent under version 0.1.0, and keep its maintenance mode."""
+        old_checks = await _read_checks(client, old_id)
+        maintenance = old_checks.get(SERVICE_MAINTENANCE_PREFIX + old_id)
+        if maintenance is not None:
+            await client.agent.service.maintenance(new_id, "true", reason=maintenance["Notes"])
+            self.is_in_maintenance = True
+        await client.agent.service.deregister(old_id)
+        logger.info("replaced the Consul entry %s, which has no cluster id, with %s", old_id, new_id)
+
     async def _remove_stale_entries(self, client: ConsulClient, registration: Registration, *, own_node: str) -> None:
-        """Remove this daemon's failing entries on other nodes from the catalog."""
+        """Remove this daemon's failing entries on other nodes from the catalog.
+
+        Entries of version 0.1.0 are left to expire: on another node, the same address may be another machine's.
+        """
         service_id = self._service_id(registration)
-        _, entries = await client.health.service(registration.service, filter_expr=f'Service.ID == "{service_id}"')
-        elsewhere = [entry for entry in entries if entry["Node"]["Node"] != own_node]
+        _, results = await client.health.service(registration.service, filter_expr=f'Service.ID == "{service_id}"')
+        elsewhere = [entry for entry in parse_health(results) if entry.node != own_node]
         self._has_stale_entries = bool(elsewhere or self._has_stale_entries)
         for entry in elsewhere:
             # One that passes has not been checked since, or belongs to a second process with this id.
-            if not _is_passing(entry):
-                node = entry["Node"]["Node"]
-                await client.remove_from_catalog(node, service_id)
-                logger.info("removed the stale entry of %s on Consul node %s", service_id, node)
+            if not entry.is_passing:
+                await client.remove_from_catalog(entry.node, service_id)
+                logger.info("removed the stale entry of %s on Consul node %s", service_id, entry.node)
 
     def _membership_check(self, registration: Registration) -> dict[str, Any]:
         """Build the Consul check of the daemon's `health_path`, which must pass before a new worker is admitted."""
@@ -305,7 +346,7 @@ class ConsulDiscovery:
         while True:
             try:
                 new_index, entries = await self._query_health(client, service, index)
-                self._views[service] = self._instances(entries)
+                self._views[service] = parse_health(entries)
                 self._record_response(service)
                 backoff.reset()
                 index = new_index if new_index >= index else 0
@@ -331,23 +372,6 @@ class ConsulDiscovery:
                 await client.reread_token()
                 if client.token == token:
                     raise
-
-    def _instances(self, entries: list[dict[str, Any]]) -> tuple[ServiceInstance, ...]:
-        """Extract this cluster's instances from a health query result."""
-        instances = []
-        for entry in entries:
-            service = entry["Service"]
-            meta = service["Meta"] or {}
-            if meta.get("cluster") == self._cluster_name and meta.get("id") and meta.get("grpc_address"):
-                instances.append(
-                    ServiceInstance(
-                        id=meta["id"],
-                        grpc_address=meta["grpc_address"],
-                        is_passing=_is_passing(entry),
-                        tags=frozenset(service["Tags"] or ()),
-                    )
-                )
-        return tuple(instances)
 
     def _record_response(self, task: str) -> None:
         """Record that Consul answered a background task. If that ends an outage, ignore health data for `settle_s`."""
@@ -377,8 +401,7 @@ class ConsulDiscovery:
         self._states[task] = "unreachable"
 
     def _service_id(self, registration: Registration) -> str:
-        """Return a service id that is unique even if several clusters share the Consul agent."""
-        return f"{self._cluster_name}-{registration.id}"
+        return consul_entries.service_id(self._cluster_id, registration.id)
 
     def _meta(self, registration: Registration) -> dict[str, str]:
         """Build service metadata within Consul's limits on keys and values."""
@@ -386,6 +409,7 @@ class ConsulDiscovery:
         pairs |= {
             "id": registration.id,
             "cluster": self._cluster_name,
+            "cluster_id": self._cluster_id,
             "grpc_address": registration.grpc_address,
             "http_address": registration.http_address,
         }
@@ -394,13 +418,6 @@ class ConsulDiscovery:
     @staticmethod
     def _loop_time_s() -> float:
         return asyncio.get_running_loop().time()
-
-
-def _is_passing(entry: dict[str, Any]) -> bool:
-    """Return whether the checks of a health query's entry pass, apart from those of the application."""
-    # A worker whose application is failing can still hold shards and run cron jobs.
-    checks = [each for each in entry["Checks"] if not each.get("CheckID", "").startswith(LAYER_CHECK_PREFIX)]
-    return all(check["Status"] == "passing" for check in checks)
 
 
 async def _read_checks(client: ConsulClient, service_id: str) -> dict[str, dict[str, Any]]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from coordinator.common.config.settings import ClusterConfig, MasterSettings
-from coordinator.common.discovery.interface import HealthySet, MasterAddress, Registration
+from coordinator.common.discovery.interface import Addressed, HealthySet, MasterAddress, OtherCluster, Registration
 
 
 class EmbeddedDiscovery:
@@ -24,6 +26,9 @@ class EmbeddedDiscovery:
     def reload(self, config: ClusterConfig) -> None:
         """Do nothing, because this backend has no token."""
 
+    def set_cluster_id(self, cluster_id: str) -> None:
+        """Do nothing, because this backend is not shared with other clusters."""
+
     async def masters(self) -> tuple[MasterAddress, ...]:
         """Return the masters in configuration order. The leader is unknown."""
         return self._masters
@@ -31,6 +36,10 @@ class EmbeddedDiscovery:
     async def register(self, registration: Registration) -> None:
         """Do nothing: the leader learns of workers through their sessions."""
 
-    def healthy(self, service: str) -> HealthySet:
+    def healthy(self, service: str, members: Mapping[str, Addressed]) -> HealthySet:
         """Report health as unknown."""
         return HealthySet(known=False)
+
+    def clusters_with_same_name(self, masters: Mapping[str, Addressed]) -> tuple[OtherCluster, ...]:
+        """Return none, because this backend is not shared with other clusters."""
+        return ()

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
 from coordinator.common.config.settings import ClusterConfig
 
 ConsulState = Literal["connecting", "connected", "unreachable", "token rejected", "request rejected"]
+
+
+class Addressed(Protocol):
+    """Any record of a daemon that has its address."""
+
+    @property
+    def grpc_address(self) -> str: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +69,16 @@ class HealthySet:
     """The error, if the backend is reachable but rejects the query."""
 
 
+@dataclass(frozen=True, slots=True)
+class OtherCluster:
+    """Another cluster that uses the same discovery backend."""
+
+    id: str
+    """Empty if its masters run version 0.1.0, which publishes none."""
+    name: str
+    master_addresses: tuple[str, ...]
+
+
 class Discovery(Protocol):
     """A discovery backend. An outage never raises and never removes a daemon from the cluster."""
 
@@ -86,6 +104,10 @@ class Discovery(Protocol):
         """Use the Consul ACL token of a reloaded configuration for further requests."""
         ...
 
+    def set_cluster_id(self, cluster_id: str) -> None:
+        """Say which cluster this daemon belongs to. Nothing is published while the id is empty."""
+        ...
+
     async def masters(self) -> tuple[MasterAddress, ...]:
         """Return the masters, leader first if known. During an outage, return the last known list."""
         ...
@@ -94,6 +116,10 @@ class Discovery(Protocol):
         """Publish or update this daemon's registration, and maintain it until `stop`."""
         ...
 
-    def healthy(self, service: str) -> HealthySet:
-        """Return the cached set of a service's healthy instances."""
+    def healthy(self, service: str, members: Mapping[str, Addressed]) -> HealthySet:
+        """Return the cached set of this cluster's healthy instances of a service. `members` are its daemons, by id."""
+        ...
+
+    def clusters_with_same_name(self, masters: Mapping[str, Addressed]) -> tuple[OtherCluster, ...]:
+        """Return the other running clusters that have this one's name. `masters` are this cluster's, by id."""
         ...

@@ -83,7 +83,8 @@ class ClusterReads:
         raft = self._master.raft
         control = self._parts.driver.control
         discovery = self._master.config.discovery
-        view = self._parts.discovery.healthy(discovery.consul.worker_service)
+        view = self._parts.discovery.healthy(discovery.consul.worker_service, state.nodes)
+        own_masters = {master.id: master for master in self._master.config.masters}
         refusals: tuple[str, ...] = ()
         connected: frozenset[str] | None = None
         shard_health: list[cluster_pb2.ShardHealth] = []
@@ -111,6 +112,7 @@ class ClusterReads:
             uses_discovery=discovery.backend == "consul",
             healthy=view.ids if view.known else None,
             discovery_refusal=view.refusal,
+            clusters_with_same_name=self._parts.discovery.clusters_with_same_name(own_masters),
             connected=connected,
             refusals=refusals,
             plan=(control.plan() if control is not None else None) or Plan(),

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from coordinator.api.v1 import cluster_pb2, session_pb2, types_pb2
+from coordinator.common.discovery.interface import OtherCluster
 from coordinator.common.model import Node, NodeState, Shard, WallMs
 from coordinator.common.model.clock import format_offset
 from coordinator.common.model.formatting import NAMES_SHOWN, format_duration, format_names
@@ -51,6 +52,8 @@ class StatusInputs:
     """Workers that Consul reports healthy; None if Consul is unavailable."""
     discovery_refusal: str = ""
     """Consul's error if it denied the query, otherwise empty."""
+    clusters_with_same_name: Sequence[OtherCluster] = field(default_factory=tuple)
+    """Other running clusters that Consul lists under this one's name and services."""
     connected: frozenset[str] | None = None
     """Workers with an open session; None on a follower."""
     refusals: Sequence[str] = field(default_factory=tuple)
@@ -233,6 +236,7 @@ def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str]
         *(problem for part in server_parts() for problem in part.problems(state, inputs.now_ms)),
         *_version_problems(state, inputs.masters),
         *_discovery_problems(inputs),
+        *map(_describe_name_clash, inputs.clusters_with_same_name),
         *_maintenance_problems(state, inputs),
         *_certificate_problems(state, inputs),
         *_worker_clock_problems(state, inputs),
@@ -582,6 +586,15 @@ def _discovery_problems(inputs: StatusInputs) -> list[str]:
             "[discovery.consul] token or CONSUL_HTTP_TOKEN"
         ]
     return [f"Consul is unreachable or has just restarted: {impact}"]
+
+
+def _describe_name_clash(other: OtherCluster) -> str:
+    identity = f"id {other.id}" if other.id else "version 0.1.0"
+    return (
+        f"another cluster in Consul is also named {other.name!r} ({identity}, masters at "
+        f"{', '.join(other.master_addresses)}), so Consul's DNS and UI mix the two; give one of them its own "
+        "coordinator_service and worker_service in [discovery.consul], and restart its daemons"
+    )
 
 
 def _maintenance_problems(state: State, inputs: StatusInputs) -> list[str]:

@@ -289,7 +289,7 @@ class Campaign:
         site = self._site
 
         def has_all(service: str, daemon_ids: Iterable[str]) -> bool:
-            return site.passing_in_consul(service) == {f"fleet-{each}" for each in daemon_ids}
+            return site.passing_in_consul(service) == set(daemon_ids)
 
         await self._until("Consul has the masters", lambda: has_all("coordinator", (h.master_id for h in site.hosts)))
         await self._until("Consul has the workers", lambda: has_all("worker-agent", site.instances("serving", POOL)))

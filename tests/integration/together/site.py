@@ -160,11 +160,11 @@ class Site(Fleet):
             subprocess.Popen(hosts.on_host(host.number, str(self._consul), "agent", *options), stdout=log, stderr=log)
 
     def passing_in_consul(self, service: str) -> set[str]:
-        """Return Consul's ids of a service's daemons that pass all their checks."""
+        """Return the ids of a service's daemons that pass all their checks in Consul."""
         url = f"http://127.0.0.1:8500/v1/health/service/{service}?passing"
         command = hosts.on_host(self.first.number, "curl", "-sS", url)
         entries: list[dict[str, Any]] = json.loads(subprocess.check_output(command))
-        return {entry["Service"]["ID"] for entry in entries}
+        return {entry["Service"]["Meta"]["id"] for entry in entries}
 
     # Machines
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import sys
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 from aiohttp import web
@@ -14,7 +16,7 @@ from coordinator.common.config.settings import ConsulSettings, MasterSettings
 from coordinator.common.discovery.consul import ConsulDiscovery
 from coordinator.common.discovery.consul_access import ConsulAccess
 from coordinator.common.discovery.interface import Registration
-from coordinator.local.consul_agent import ConsulAgent, consul_put
+from coordinator.local.consul_agent import ConsulAgent, consul_get, consul_put
 
 MASTERS = (
     MasterSettings("m1", "127.0.0.1:7101", "127.0.0.1:7151", "127.0.0.1:7201"),
@@ -31,6 +33,29 @@ server = http.server.HTTPServer(("127.0.0.1", 0), Handler)
 print(server.server_port, flush=True)
 server.serve_forever()
 """
+
+
+class ClientAgent(ConsulAgent):
+    """A second node in a server's datacenter, named after its directory. With a token, it enforces ACLs."""
+
+    def __init__(self, directory: Path, server: ConsulAgent, token: str = "") -> None:
+        super().__init__(directory, binary=Path(server.command[0]))
+        self._token = token
+        settings: dict[str, object] = {
+            "node_name": directory.name,
+            "retry_join": [f"127.0.0.1:{server._ports['serf_lan']}"],
+        }
+        if token:
+            settings["acl"] = {"enabled": True, "default_policy": "deny", "tokens": {"agent": token}}
+        directory.mkdir()
+        (directory / "client.json").write_text(json.dumps(settings), encoding="utf-8")
+
+    @property
+    def command(self) -> list[str]:
+        return [str(self._binary), "agent", f"-config-file={self.config}", f"-config-file={self.directory}/client.json"]
+
+    def get(self, path: str) -> object:
+        return consul_get(ConsulAccess(self.address, token=self._token), path)
 
 
 @contextlib.asynccontextmanager
@@ -72,10 +97,11 @@ async def health_process() -> AsyncIterator[tuple[asyncio.subprocess.Process, st
 
 
 @contextlib.asynccontextmanager
-async def discovery_at(agent: ConsulAgent, cluster_name: str = "test") -> AsyncIterator[ConsulDiscovery]:
-    """Run a discovery backend that uses this agent."""
+async def discovery_at(agent: ConsulAgent, cluster_id: str = "c1") -> AsyncIterator[ConsulDiscovery]:
+    """Run a discovery backend that uses this agent, for a cluster named "test"."""
     settings = ConsulSettings(address=agent.address, check_interval_s=1.0)
-    discovery = ConsulDiscovery(settings, MASTERS, cluster_name)
+    discovery = ConsulDiscovery(settings, MASTERS, "test")
+    discovery.set_cluster_id(cluster_id)
     await discovery.start()
     try:
         yield discovery

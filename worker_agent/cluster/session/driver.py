@@ -244,6 +244,8 @@ class SessionDriver:
                     break
                 step = self._session.on_event(self._clock.monotonic(), self._events.popleft())
             self._publish_lease()
+            # A new worker learns the id from its first Welcome, and is admitted only after it has registered with it.
+            self._discovery.set_cluster_id(self._session.cluster_id)
             self._log_changes()
             self._set_timer(step)
         except Exception as error:

@@ -7,12 +7,12 @@ import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
 
 from coordinator.api import records
-from coordinator.cli.join_leave import consul_lists
 from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
 from coordinator.local.consul_agent import ConsulAgent
@@ -245,6 +245,12 @@ def test_join_and_leave_errors_are_explained(cluster: LocalCluster, worker: Loca
     assert not worker.directory.exists()
 
 
+def consul_lists(consul: ConsulAgent, worker_id: str) -> bool:
+    """Return whether the worker is in Consul's catalog."""
+    entries: Any = consul.get("/v1/catalog/service/worker-agent")
+    return any(entry["ServiceMeta"]["id"] == worker_id for entry in entries)
+
+
 def crash(cluster: LocalCluster, worker: LocalWorker) -> None:
     """Kill a worker, and wait until the leader has lost its connection."""
     process = worker.process(worker.config)
@@ -267,11 +273,11 @@ def test_join_and_leave_update_the_consul_registration(
             options = arguments(cluster, worker)
             joined = tool("node-join", *options)
             assert joined.returncode == 0, joined.stderr
-            assert consul_lists(cluster.config, "w9")
+            assert consul_lists(consul, "w9")
             left = tool("node-leave", *options)
             assert left.returncode == 0, left.stderr
             assert "deregistered from the masters and Consul" in left.stdout
-            assert not consul_lists(cluster.config, "w9")
+            assert not consul_lists(consul, "w9")
 
             assert tool("node-join", *options).returncode == 0
             crash(cluster, worker)
@@ -290,4 +296,26 @@ def test_join_and_leave_update_the_consul_registration(
             crash(cluster, worker)
             left = tool("node-leave", *options)
             assert left.returncode == 0, left.stderr
-            wait_until(lambda: not consul_lists(cluster.config, "w9"), "Consul has dropped w9")
+            wait_until(lambda: not consul_lists(consul, "w9"), "Consul has dropped w9")
+
+
+@pytest.mark.full
+def test_leave_keeps_the_entries_of_other_clusters(tmp_path: Path, agent: ConsulAgent, worker: LocalWorker) -> None:
+    """Two other clusters with the same name have a worker with the same id at the agent. One runs version 0.1.0."""
+    discovery = DiscoverySettings("consul", ConsulSettings(address=agent.address, check_interval_s=1.0))
+    with Cluster(tmp_path / "cluster", masters=1, workers=2, discovery=discovery, change=swift) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        options = arguments(cluster, worker)
+        assert tool("node-join", *options).returncode == 0
+        crash(cluster, worker)
+        name = cluster.config.name
+        register = [agent.command[0], "services", "register", f"-http-addr={agent.address}", "-name=worker-agent"]
+        register += [f"-meta=cluster={name}", "-meta=id=w9", "-meta=grpc_address=10.0.0.9:7301"]
+        subprocess.run([*register, f"-id={name}-w9"], check=True)
+        subprocess.run([*register, "-id=w9-other", "-meta=cluster_id=other"], check=True)
+
+        left = tool("node-leave", *options)
+        assert "deregistered from the masters and Consul" in left.stdout, left.stderr
+        services: Any = agent.get("/v1/agent/services")
+        assert {service_id for service_id in services if "w9" in service_id} == {f"{name}-w9", "w9-other"}

@@ -58,7 +58,7 @@ def test_a_cluster_is_built_by_hand(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     output = Terminal(UNSHARE).run("\n".join(steps).replace("/path/to/checkout", str(ROOT)))
     sys.stdout.write(output)
 
-    assert "-w3" in Path("joined.json").read_text()
+    assert "w3-" in Path("joined.json").read_text()
     assert re.search(r"w3 joined in .*: 4 shards", output)
     assert re.search(r"(?m)^[1-9]\d* writes, 0 missing$", output)
     assert '"value": "aGVsbG8="' in output

@@ -17,8 +17,10 @@ from coordinator.common.discovery.consul_access import load_access
 from coordinator.common.discovery.consul_client import ConsulClient
 from tests.support.waiting import WAIT_S
 
+META = {"cluster": "test", "cluster_id": "c1", "id": "w1", "grpc_address": "w1.example:7301"}
 ENTRY = {
-    "Service": {"Meta": {"cluster": "test", "id": "w1", "grpc_address": "w1.example:7301"}, "Tags": []},
+    "Node": {"Node": "consul"},
+    "Service": {"ID": "w1-c1", "Meta": META, "Tags": []},
     "Checks": [{"Status": "passing"}],
 }
 
@@ -55,9 +57,10 @@ async def asked(consul: FakeConsul) -> AsyncIterator[ConsulDiscovery]:
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
     discovery = ConsulDiscovery(ConsulSettings(address=f"127.0.0.1:{runner.addresses[0][1]}"), (), "test")
+    discovery.set_cluster_id("c1")
     try:
         await discovery.start()
-        discovery.healthy("worker-agent")
+        discovery.healthy("worker-agent", {})
         async with asyncio.timeout(WAIT_S):
             await consul.was_heard(200)
             yield discovery
@@ -70,10 +73,10 @@ async def test_revoked_token_makes_health_unknown() -> None:
     """While Consul denies the health query, its last answer is discarded and the reason is reported."""
     consul = FakeConsul()
     async with asked(consul) as discovery:
-        assert discovery.healthy("worker-agent") == HealthySet(known=True, ids=frozenset({"w1"}))
+        assert discovery.healthy("worker-agent", {}) == HealthySet(known=True, ids=frozenset({"w1"}))
         consul.is_revoked = True
         await consul.was_heard(403)
-        assert discovery.healthy("worker-agent") == HealthySet(known=False, refusal="ACL not found")
+        assert discovery.healthy("worker-agent", {}) == HealthySet(known=False, refusal="ACL not found")
 
 
 def test_an_empty_variable_is_no_token(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,13 +20,13 @@ from click.testing import CliRunner
 
 from coordinator.cli.main import cli
 from coordinator.common.config.settings import ConsulSettings, DiscoverySettings, PlacementSettings
-from coordinator.common.discovery.consul_access import ConsulAccess, load_access
+from coordinator.common.discovery.consul_access import load_access
 from coordinator.common.discovery.consul_client import ConsulClient
 from coordinator.local.consul_agent import ConsulAgent, consul_get
 from coordinator.local.errors import LocalError
 from coordinator.local.ports import free_ports
 from tests.support.cluster import Cluster
-from tests.support.servers.consul import asked, discovery_at, health_process, health_server, worker
+from tests.support.servers.consul import ClientAgent, asked, discovery_at, health_process, health_server, worker
 from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.full
@@ -84,27 +84,6 @@ class SecureConsul(ConsulAgent):
         token = json.loads(self.run("acl", "token", "create", "-policy-name=fleet", "-format=json"))
         path.write_text(token["SecretID"] + "\n", encoding="utf-8")
         return str(token["AccessorID"])
-
-
-class ClientAgent(ConsulAgent):
-    """A second node in the datacenter of a `SecureConsul`, named after its directory."""
-
-    def __init__(self, directory: Path, server: SecureConsul) -> None:
-        super().__init__(directory, binary=Path(server.command[0]))
-        settings = {
-            "node_name": directory.name,
-            "retry_join": [f"127.0.0.1:{server._ports['serf_lan']}"],
-            "acl": {"enabled": True, "default_policy": "deny", "tokens": {"agent": ROOT_TOKEN}},
-        }
-        directory.mkdir()
-        (directory / "client.json").write_text(json.dumps(settings), encoding="utf-8")
-
-    @property
-    def command(self) -> list[str]:
-        return [str(self._binary), "agent", f"-config-file={self.config}", f"-config-file={self.directory}/client.json"]
-
-    def get(self, path: str) -> object:
-        return consul_get(ConsulAccess(self.address, token=ROOT_TOKEN), path)
 
 
 @pytest.fixture(scope="module")
@@ -167,8 +146,8 @@ def test_a_worker_that_returns_on_another_agent_is_listed_once(
     monkeypatch.setenv("CLUSTER__WORKERS__W1__HTTP_ADDRESS", f"127.0.0.1:{port}")
     consul.create_token(token_file)
     with (
-        ClientAgent(tmp_path / "first", consul) as first,
-        ClientAgent(tmp_path / "second", consul) as second,
+        ClientAgent(tmp_path / "first", consul, ROOT_TOKEN) as first,
+        ClientAgent(tmp_path / "second", consul, ROOT_TOKEN) as second,
         Cluster(
             tmp_path / "cluster",
             masters=1,
@@ -177,7 +156,9 @@ def test_a_worker_that_returns_on_another_agent_is_listed_once(
             change=lambda config: replace(config, placement=PlacementSettings(shards=1, replicas=1)),
         ) as cluster,
     ):
-        service_id = f"{cluster.config.name}-w1"
+        cluster.start(["m1"])
+        cluster.wait_leader()
+        service_id = f"w1-{cluster.client().status().cluster_id}"
 
         def listed(query: str = "") -> list[str]:
             entries: Any = consul.get(f"/v1/health/service/worker-agent{query}")
@@ -188,7 +169,6 @@ def test_a_worker_that_returns_on_another_agent_is_listed_once(
             cluster.start(["w1"])
             wait_until(lambda: listed() == listed(query="?passing") == [node], f"w1 is listed only on {node}")
 
-        cluster.start(["m1"])
         start_worker(first.address, "first")
         cluster.kill("w1")
         start_worker(second.address, "second")
@@ -210,12 +190,12 @@ async def test_a_planned_rotation_causes_no_error(
     monkeypatch.setenv("CONSUL_HTTP_ADDR", consul.socket_url)  # TLS connections would close after the event loop.
     old_accessor = consul.create_token(token_file)
     async with health_server() as http_address, discovery_at(consul) as watcher:
-        await eventually("the watch has started", lambda: watcher.healthy("worker-agent").known)
+        await eventually("the watch has started", lambda: watcher.healthy("worker-agent", {}).known)
         await asyncio.to_thread(consul.create_token, token_file)
         await asyncio.to_thread(consul.run, "acl", "token", "delete", f"-id={old_accessor}")
         async with discovery_at(consul) as registrant:
             await registrant.register(worker(http_address))
-            await eventually("the worker is seen", lambda: "w1" in watcher.healthy("worker-agent").ids)
+            await eventually("the worker is seen", lambda: "w1" in watcher.healthy("worker-agent", {}).ids)
     assert "rejected" not in caplog.text
 
 
@@ -229,7 +209,7 @@ async def test_a_daemon_that_dies_after_a_rotation_becomes_critical(
 
     async def catalog_shows(status: str) -> bool:
         checks = await asked(consul, "/v1/health/checks/worker-agent")
-        return [check["Status"] for check in checks if check["ServiceID"] == "test-rotated"] == [status]
+        return [check["Status"] for check in checks if check["ServiceID"] == "rotated-c1"] == [status]
 
     async with AsyncExitStack() as stack:
         process, http_address = await stack.enter_async_context(health_process())

@@ -251,14 +251,14 @@ def test_a_worker_in_maintenance_gets_no_tasks(agent: ConsulAgent, tmp_path: Pat
     """That holds even for most of the workers, and the status names them."""
     discovery = DiscoverySettings("consul", ConsulSettings(address=agent.address, check_interval_s=1))
     with start_fleet(tmp_path / "cluster", 3, discovery) as fleet:
-        name = fleet.cluster.wait_ready().cluster_name
-        set_maintenance(agent, is_on=True, service_id=f"{name}-w1")
-        set_maintenance(agent, is_on=True, service_id=f"{name}-w2")
+        cluster_id = fleet.cluster.wait_ready().cluster_id
+        set_maintenance(agent, is_on=True, service_id=f"w1-{cluster_id}")
+        set_maintenance(agent, is_on=True, service_id=f"w2-{cluster_id}")
         fleet.wait_routing(w1="in maintenance", w2="in maintenance")
         assert set(fleet.route("round_robin", 6)) == {"w3"}
         wait_until(lambda: "mode is on for w1, w2" in str(fleet.client.status().problems), "the status names them")
 
-        set_maintenance(agent, is_on=False, service_id=f"{name}-w1")
-        set_maintenance(agent, is_on=False, service_id=f"{name}-w2")
+        set_maintenance(agent, is_on=False, service_id=f"w1-{cluster_id}")
+        set_maintenance(agent, is_on=False, service_id=f"w2-{cluster_id}")
         fleet.wait_routing()
         assert set(fleet.route("round_robin", 6)) == WORKERS
