@@ -57,8 +57,7 @@ def deploy(
 
     The command rehearses the unfinished tasks here, and tries the release on one instance of each pool, which calls a
     changed model once. If that fails, nothing changes. Otherwise every instance changes over by itself, also one that
-    starts later. It exits with 1 if one cannot. It names the tasks that the release removes, and refuses to remove all
-    of them without --replace-all-tasks.
+    starts later. It exits with 1 if one cannot. A release that removes a task or a pipeline needs --remove-tasks.
 
     \b
     Examples:
@@ -107,7 +106,7 @@ def roll_out(
         echo(f"warning: {lost_variables}", err=True)
 
     if options.is_dry_run:
-        is_refused = proof.dry_run(session, plan, options)
+        is_refused = proof.dry_run(session, current, plan, options)
         raise click.exceptions.Exit(EXIT_WOULD_REFUSE if is_refused else 0)
     calls = session.client(DeployCalls)
     calls.upload(plan.archive, deployment)
@@ -120,7 +119,7 @@ def roll_out(
         except CoordinatorError as error:
             reasons = error.problems if isinstance(error, ConfigError) else [str(error)]
             raise ConfigError([*reasons, "nothing was deployed; fix that, or skip these checks with --force"]) from None
-    proof.check_removed_tasks(session, deployment, contents, options)
+    proof.check_removed_tasks(session, current, plan, definitions=contents.definitions, options=options)
     pools = contents.pools
     if pool and values and pool not in pools:
         raise DefiniteError(f"app {app} has no pool {pool!r}; use one of {', '.join(pools)}")

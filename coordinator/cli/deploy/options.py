@@ -42,7 +42,7 @@ class RolloutOptions:
 
     is_dry_run: bool
     is_forced: bool
-    replaces_all_tasks: bool
+    may_remove_tasks: bool
     tasks_max: int
     skips_hooks: bool
     account: Account | None
@@ -58,10 +58,10 @@ _ROLLOUT_OPTIONS = (
         "--force", "is_forced", is_flag=True, help="Skip the rehearsal and the trial, even if that pauses tasks."
     ),
     click.option(
-        "--replace-all-tasks",
-        "replaces_all_tasks",
+        "--remove-tasks",
+        "may_remove_tasks",
         is_flag=True,
-        help="Confirm that the release keeps none of the app's tasks.",
+        help="Allow the release to remove tasks or pipelines. --force does not.",
     ),
     click.option(
         "--tasks",

@@ -11,10 +11,11 @@ from coordinator.apps.deployments.rehearsal.dependents import find_dependents
 from coordinator.apps.deployments.rehearsal.job import AppOutline
 from coordinator.apps.deployments.rehearsal.process import CannotRehearse
 from coordinator.apps.deployments.rehearsal.report import report_text, report_to_plain
+from coordinator.cli.deploy.calls import DeployCalls
 from coordinator.cli.deploy.options import RolloutOptions
 from coordinator.cli.deploy.plan import Plan
 from coordinator.cli.deploy.rehearsing import outline_of, rehearse_plan, sample_of_app
-from coordinator.cli.deploy.removed_tasks import RemovedTasks
+from coordinator.cli.deploy.removed_tasks import RemovedTasks, find_removed
 from coordinator.cli.deploy.trials import Trials
 from coordinator.client import ClusterClient
 from coordinator.common.console.output import echo, join_lines
@@ -31,17 +32,19 @@ class Contents(NamedTuple):
     """Its tasks and pipelines; None if it has not been imported anywhere."""
 
 
-def dry_run(session: Session, plan: Plan, options: RolloutOptions) -> bool:
+def dry_run(session: Session, current: Deployment, plan: Plan, options: RolloutOptions) -> bool:
     """Rehearse, print the report, and return whether it would stop a deployment. Raises CoordinatorError."""
     app = plan.deployment.app
     sample = sample_of_app(session, app, options.tasks_max)
     outline, report = rehearse_plan(session, plan, sample, runs_hooks=not options.skips_hooks, account=options.account)
     dependents = find_dependents(session, app=app, definitions=outline.catalog())
-    removed = _find_removed(session, app, outline.catalog())
-    refusals = [each for each in (report.refusal, *dependents, removed.refusal(options)) if each]
+    removed = _find_removed(session, current, plan, definitions=outline.catalog())
+    removal_refusal = removed.refusal(is_confirmed=options.may_remove_tasks)
+    refusals = [each for each in (report.refusal, *dependents, removal_refusal) if each]
+    warnings = [removed.warning] if removed.warning and not removal_refusal else []
     findings: dict[str, Plain] = {"dependents": [*dependents], "removed_tasks": [*removed.names]}
     plain = report_to_plain(report) | {"is_refused": bool(refusals), **findings}
-    session.show(plain, lambda: join_lines(report_text(report), *filter(None, [removed.warning]), *refusals))
+    session.show(plain, lambda: join_lines(report_text(report), *warnings, *refusals))
     return bool(refusals)
 
 
@@ -76,18 +79,16 @@ def contents_without_proof(session: Session, plan: Plan, options: RolloutOptions
     return Contents(known_pools(session, plan.deployment), definitions=None)
 
 
-def check_removed_tasks(session: Session, deployment: Deployment, contents: Contents, options: RolloutOptions) -> None:
-    """Name the tasks that a release removes. Raises ConfigError if it removes all without a confirmation."""
-    if contents.definitions is None:
-        if not _keeps_code(deployment.release):
-            echo("warning: the release has not been imported, so it may remove tasks unnoticed", err=True)
-        return
-    removed = _find_removed(session, deployment.app, contents.definitions)
-    if removed.names:
-        echo(f"warning: {removed.warning}", err=True)
-    refusal = removed.refusal(options)
+def check_removed_tasks(
+    session: Session, current: Deployment, plan: Plan, *, definitions: Catalog | None, options: RolloutOptions
+) -> None:
+    """Name the tasks that a release removes. Raises ConfigError unless that is confirmed."""
+    removed = _find_removed(session, current, plan, definitions=definitions)
+    refusal = removed.refusal(is_confirmed=options.may_remove_tasks)
     if refusal:
         raise ConfigError([refusal, "nothing was deployed"])
+    if removed.warning:
+        echo(f"warning: {removed.warning}", err=True)
 
 
 def known_pools(session: Session, deployment: Deployment) -> list[str]:
@@ -98,8 +99,16 @@ def known_pools(session: Session, deployment: Deployment) -> list[str]:
     return sorted({task.pool for task in tasks if task.app == deployment.app})
 
 
-def _find_removed(session: Session, app: str, planned: Catalog) -> RemovedTasks:
-    return RemovedTasks.find(app, current=session.client(ClusterClient).tasks.catalog(), planned=planned)
+def _find_removed(session: Session, current: Deployment, plan: Plan, *, definitions: Catalog | None) -> RemovedTasks:
+    # Before the catalog, so that an instance that changes over in between still counts as behind.
+    instances = session.client(DeployCalls).releases_of(current.app).instances
+    return find_removed(
+        current=current,
+        catalog=session.client(ClusterClient).tasks.catalog(),
+        instances=instances,
+        planned_archive_hash=plan.deployment.release.archive_hash,
+        planned=definitions,
+    )
 
 
 def _keeps_code(release: Release) -> bool:

@@ -1,49 +1,73 @@
-"""Name the tasks that a release removes, and refuse one that removes all of them unless that is confirmed.
+"""Refuse a release that removes any task or pipeline, unless --remove-tasks confirms it.
 
-Many projects call their app `my_agent:app`, so a release that keeps no task is probably another project's. The
-confirmation is an option and not a prompt, so that a pipeline neither hangs nor differs from a terminal. `--force` does
-not imply it, because a pipeline may always pass that.
+Many projects call their app `my_agent:app`, and nothing tells another project from a new version of this one. The
+confirmation is an option and not a prompt, so that a CI job neither hangs nor differs from a terminal. `--force` does
+not imply it, because a CI job may always pass that.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from coordinator.api import records
 from coordinator.api.v1.catalog_pb2 import Catalog
-from coordinator.cli.deploy.options import RolloutOptions
+from coordinator.api.v1.release_pb2 import ROLLOUT_STATE_FAILED, ROLLOUT_STATE_LOADING, Deployment, InstanceRollout
+from coordinator.apps.deployments.history import is_deployed
 
 
 @dataclass(frozen=True, slots=True)
 class RemovedTasks:
-    """What an app defines now, and would no longer."""
+    """What an app defines now, and a release may no longer."""
 
-    app: str
     names: list[str]
     """The tasks and pipelines, sorted."""
-    is_every_task: bool
-
-    @classmethod
-    def find(cls, app: str, *, current: records.Catalog, planned: Catalog) -> RemovedTasks:
-        """Compare the cluster's catalog with the definitions of a release."""
-        tasks = [each for each in current.tasks.values() if each.app == app]
-        pipelines = [each for each in current.pipelines.values() if each.app == app]
-        defined = {each.name for each in tasks} | {each.name for each in pipelines}
-        removed = {name for name in defined if name not in planned.tasks and name not in planned.pipelines}
-        # The built-in tasks of channels and connections have the same names in every project.
-        own = {each.name for each in tasks if not each.traits.has_own_line}
-        return cls(app, sorted(removed), is_every_task=bool(own) and own <= removed)
+    is_certain: bool = True
+    """False if the release has not been imported, so that it may remove any of them."""
 
     @property
     def warning(self) -> str:
         """One sentence with all the names, or "" if there are none."""
-        return f"this release removes the task(s) {', '.join(self.names)}" if self.names else ""
-
-    def refusal(self, options: RolloutOptions) -> str:
-        """Return why the release may not become current, or ""."""
-        if not self.is_every_task or options.replaces_all_tasks:
+        if not self.names:
             return ""
-        return (
-            f"this release keeps none of the tasks of {self.app}, so it may be another project's; "
-            "check the directory and the cluster, or confirm with --replace-all-tasks"
-        )
+        listed = ", ".join(self.names)
+        if self.is_certain:
+            return f"this release removes the task(s) {listed}"
+        return f"this release has not been imported, so it may remove any of the task(s) {listed}"
+
+    def refusal(self, *, is_confirmed: bool) -> str:
+        """Return why the release may not become current, or ""."""
+        if is_confirmed or not self.names:
+            return ""
+        return f"{self.warning}; check the directory and the cluster, or confirm with --remove-tasks"
+
+
+def find_removed(
+    *,
+    current: Deployment,
+    catalog: records.Catalog,
+    instances: Sequence[InstanceRollout],
+    planned_archive_hash: str,
+    planned: Catalog | None,
+) -> RemovedTasks:
+    """Compare what an app defines now with a planned release. `planned` is None if that has not been imported."""
+    keeps_files = planned_archive_hash == current.release.archive_hash
+    defined = _defined_names(current, catalog)
+    if planned is None:
+        return RemovedTasks([]) if keeps_files else RemovedTasks(sorted(defined), is_certain=False)
+    # An instance that is behind keeps tasks in the catalog whose removal has been confirmed. The reload or the variable
+    # that repairs it must not be refused for those.
+    is_changing_over = any(each.state in (ROLLOUT_STATE_LOADING, ROLLOUT_STATE_FAILED) for each in instances)
+    if keeps_files and planned_archive_hash and is_changing_over:
+        return RemovedTasks([])
+    return RemovedTasks(sorted(defined - {*planned.tasks, *planned.pipelines}))
+
+
+def _defined_names(current: Deployment, catalog: records.Catalog) -> set[str]:
+    tasks = [each for each in catalog.tasks.values() if each.app == current.app]
+    # The catalog keeps the tasks of a pool without instances, even after a release has removed that pool.
+    has_proved_pools = is_deployed(current.release) and not current.release.is_forced
+    gone = {each.name for each in tasks if has_proved_pools and each.pool not in current.release.pools}
+    pipelines = [each for each in catalog.pipelines.values() if each.app == current.app]
+    gone |= {each.name for each in pipelines if any(stage.task in gone for stage in each.stages)}
+    return ({each.name for each in tasks} | {each.name for each in pipelines}) - gone

@@ -341,7 +341,7 @@ def test_a_release_that_an_instance_cannot_load(cluster: LocalCluster, url: str,
 
     (package / "app.py").write_text("import os\nraise ValueError(os.environ['SHOP_KEY'])")
     try:
-        assert "cannot load it" in clusterctl("deploy", "--force").stderr
+        assert "cannot load it" in clusterctl("deploy", "--force", "--remove-tasks").stderr
         wait_until(lambda: "&lt;hush&gt;" in operator.get("/releases").text, "the operator sees the error")
         assert "w1 cannot load release 2" in clusterctl("status", "check", "-o", "json").stdout
         release = client.deployments.list()[0].releases[0]
@@ -357,4 +357,4 @@ def test_a_release_that_an_instance_cannot_load(cluster: LocalCluster, url: str,
                 assert "hush" not in page, path
                 assert release.archive_hash not in page, path
     finally:
-        clusterctl("releases", "remove", "--force")
+        clusterctl("releases", "remove", "--force", "--remove-tasks")

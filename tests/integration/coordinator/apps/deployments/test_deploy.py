@@ -70,6 +70,9 @@ app = App()
 
 @app.task
 def translate() -> None: ...
+
+@app.task
+def ask() -> None: ...
 """
 YEARLY = "0 0 1 1 *"
 WORKERS: dict[str, dict[str, Any]] = {
@@ -214,7 +217,7 @@ def site(started: Site) -> Site:
     for variable in listed.variables:
         started.run("env", "unset", "--force", variable.name, "--pool", variable.pool)
     if list(listed.releases) != list(started.original_releases):
-        started.run_deploy("--force", "--grace", "0")
+        started.run_deploy("--force", "--remove-tasks", "--grace", "0")
         started.original_releases = started.listed().releases
     return started
 
@@ -557,33 +560,40 @@ def test_a_schedule_of_a_removed_task_refuses(site: Site) -> None:
             assert (status, "task talk would be removed" in said) == (expected, True), said
     finally:
         site.client.schedules.delete("greeting", user="ann")
-    site.run_deploy()
+    site.run_deploy("--remove-tasks")
 
 
 @pytest.mark.full
-def test_a_release_that_removes_every_task_needs_a_confirmation(site: Site) -> None:
-    """Every way to deploy asks for it, and names the tasks. One that keeps a task only names the others."""
+def test_a_release_that_removes_any_task_needs_a_confirmation(site: Site) -> None:
+    """Every way to deploy asks for it, and names the tasks. The other project shares the task `ask`."""
     site.deploy(SOURCE + PIPELINE)
-    names = ", ".join(sorted({*site.client.tasks.catalog().tasks, "steps"}))
+    names = ", ".join(sorted({*site.client.tasks.catalog().tasks, "steps"} - {"ask"}))
     releases = site.listed().releases
     site.write(OTHER_PROJECT)
     for command in ("deploy", "deploy --force -o json", "releases remove"):
         status, said = site.try_command(*command.split())
-        assert (status, f"removes the task(s) {names}\n" in said, "--replace-all-tasks" in said) == (1, True, True), (
-            said
-        )
+        assert status == 1, said
+        assert f"removes the task(s) {names}; " in said
+        assert "--remove-tasks" in said
     status, said = site.try_deploy("--dry-run", "-o", "json")
     assert (status, ", ".join(json.loads(said)["removed_tasks"])) == (EXIT_WOULD_REFUSE, names)
+    assert f"removes the task(s) {names}\n" in site.run_deploy("--dry-run", "--remove-tasks")
+    site.write(OTHER_PROJECT + "import only_on_the_workers")
+    for command in ("deploy --force", "releases remove --force"):
+        status, said = site.try_command(*command.split())
+        assert (status, "may remove any of the task(s) ask, " in said) == (1, True), said
     assert site.listed().releases == releases
 
-    site.run_deploy("--replace-all-tasks", "--grace", "0")
-    wait_until(lambda: set(site.client.tasks.catalog().tasks) == {"translate"}, "only the new task is left")
+    assert f"warning: this release removes the task(s) {names}\n" in site.deploy(OTHER_PROJECT, "--remove-tasks")
+    site.run("releases", "reload")  # The removal is confirmed only once.
     for command in ("releases rollback", "releases rollback --force"):
         status, said = site.try_command(*command.split())
-        assert (status, "removes the task(s) translate\n" in said) == (1, True), said
-    site.run("releases", "rollback", "--replace-all-tasks")
+        assert (status, "removes the task(s) translate; " in said) == (1, True), said
+    site.run("releases", "rollback", "--remove-tasks")
     wait_until(lambda: "translate" not in site.client.tasks.catalog().tasks, "the first project is back")
-    assert "warning: this release removes the task(s) steps\n" in site.deploy(SOURCE)
+    site.write(SOURCE)
+    status, said = site.try_deploy()
+    assert (status, "removes the task(s) steps; " in said) == (1, True), said
 
 
 @pytest.mark.full
@@ -842,7 +852,7 @@ def test_a_handler_cannot_change_the_new_release(site: Site) -> None:
 )
 def test_a_deployment_repairs_a_worker_that_has_started_with_a_broken_app(site: Site, addition: str) -> None:
     """The broken version has other parameters, which must never reach the catalog."""
-    site.run("releases", "remove", "--force")
+    site.run("releases", "remove", "--force", "--remove-tasks")
     site.cluster.stop(["w1"])
     site.write(SOURCE.replace("crash", "burn") + addition)
     site.start_daemons()

@@ -6,6 +6,7 @@ from unittest.mock import MagicMock, Mock
 import click
 import pytest
 
+from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.release_pb2 import AppReleases, Deployment, Release
 from coordinator.cli.deploy import command, proof, releases
 from coordinator.common.console.session import Session
@@ -23,9 +24,10 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Mock:
     cluster.releases_of.return_value = AppReleases(releases=[release])
     cluster.report.refusal = ""
     cluster.find_dependents.return_value = []
-    cluster.on_shard_worker.return_value = Mock(pools=["chat"])
+    outline = Mock(pools=["chat"], catalog=Catalog)
+    cluster.on_shard_worker.return_value = outline
     monkeypatch.setattr(proof, "sample_of_app", Mock())
-    monkeypatch.setattr(proof, "rehearse_plan", Mock(return_value=(Mock(pools=["chat"]), cluster.report)))
+    monkeypatch.setattr(proof, "rehearse_plan", Mock(return_value=(outline, cluster.report)))
     monkeypatch.setattr(proof, "report_text", Mock())
     monkeypatch.setattr(proof, "report_to_plain", Mock(return_value={}))
     monkeypatch.setattr(proof, "find_dependents", cluster.find_dependents)
