@@ -21,6 +21,8 @@ from coordinator.common.config.env_file import EnvironmentFile
 from coordinator.common.config.machine_share import MachineShare
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model import SystemClock
+from coordinator.common.runtime.accounts import check_access
+from coordinator.common.runtime.data_format import DAEMON_FILES
 from coordinator.common.runtime.endpoints import worker_endpoints
 from coordinator.common.runtime.files import read_if_exists
 from coordinator.common.runtime.lock import DirectoryLock
@@ -100,6 +102,20 @@ async def open_foundation(
         )
 
 
+def _check_access(config: ClusterConfig, worker_id: str) -> None:
+    """Check all of the worker's directories at once, so that one command repairs them. Raises WrongAccount."""
+    directory = Path(config.data_directory, worker_id)
+    apps = app_directory(config, worker_id)
+    releases = releases_directory(config, worker_id)
+    check_access(
+        {
+            directory: DAEMON_FILES,
+            apps.parent: [worker_id],
+            releases.parent: [worker_id, *(f"{worker_id}/{each}" for each in DAEMON_FILES)],
+        }
+    )
+
+
 async def _open_context(
     stack: AsyncExitStack,
     config: ClusterConfig,
@@ -110,6 +126,7 @@ async def _open_context(
 ) -> tuple[WorkerContext, AsyncClusterClient]:
     endpoints = await in_thread(worker_endpoints, settings, config.masters)
     directory = Path(config.data_directory) / settings.id
+    await in_thread(_check_access, config, settings.id)
     lock = DirectoryLock(directory)
     await in_thread(lock.acquire)
     stack.callback(lock.release)

@@ -40,7 +40,7 @@ from coordinator.local.data_files import DataFiles
 from coordinator.local.demo import tour
 from coordinator.local.errors import LocalError, optional
 from coordinator.local.local_cluster import LocalCluster, WaitTimeout
-from coordinator.local.machine import load_config
+from coordinator.local.machine import check_directory_account, load_config
 from coordinator.local.stand_in import running_stand_in
 from coordinator.local.terminal import Terminal
 
@@ -201,6 +201,7 @@ def _run_cluster(
     is_full: bool,
     stand_in_url: str,
 ) -> None:
+    check_directory_account(directory, quickstart.MARKER_NAME)
     saved = load_config(directory, quickstart.MARKER_NAME)
     if is_full and saved and len(saved.masters) == 1:
         raise LocalError(

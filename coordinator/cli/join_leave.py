@@ -29,6 +29,7 @@ from coordinator.common.discovery.consul_access import load_access
 from coordinator.common.discovery.consul_entries import Entry, parse_health, parse_service
 from coordinator.common.model.errors import ConfigError, Forbidden, IndefiniteError
 from coordinator.common.rpc.locator import quickstart_config, state_directory
+from coordinator.common.runtime.accounts import check_access, check_owner
 from coordinator.common.runtime.data_format import check_format
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.constraints import require_value
@@ -39,6 +40,7 @@ from coordinator.local.consul_agent import consul_get, consul_put
 from coordinator.local.daemons import last_line
 from coordinator.local.errors import LocalError
 from coordinator.local.local_worker import LocalWorker, stop_process
+from coordinator.local.machine import files_of_daemon
 
 IN_SERVICE = ("active", "draining")
 DEREGISTER_TIMEOUT_S = 60.0
@@ -103,6 +105,8 @@ def join(
     if masters and (dry_run or session.config_path):
         raise click.UsageError("--join cannot be combined with --config or --dry-run")
     worker = _local_worker(node, directory)
+    check_owner(worker.config)
+    check_access({worker.directory: [worker.config.name, *files_of_daemon(node)]})
     check_format(worker.data_directory / node)
     if worker.config.exists() and worker.joined_id() is None:
         raise LocalError(f"joining would overwrite {worker.config}; choose another --dir")

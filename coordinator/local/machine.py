@@ -20,7 +20,8 @@ from coordinator.common.config.env_file import read_env_file, with_variables
 from coordinator.common.config.loader import CONFIG_NAME, master_settings, parse, render, validate, worker_settings
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig, MasterSettings, PlacementSettings, WorkerSettings
-from coordinator.common.runtime.data_format import check_formats
+from coordinator.common.runtime.accounts import check_access, check_owner
+from coordinator.common.runtime.data_format import DAEMON_FILES, check_formats
 from coordinator.common.runtime.files import make_private_directory, read_if_exists, write_durably
 from coordinator.features.tasks.settings import TaskSettings
 from coordinator.local.daemons import Daemon, Process
@@ -162,6 +163,24 @@ class Machine:
         config = replace(config, workers=tuple(map(workers.__getitem__, sorted(workers))))
         validate(config)
         return config
+
+
+def check_directory_account(directory: Path, marker_name: str = MARKER_NAME) -> None:
+    """Raise WrongAccount unless this account may run a cluster from a directory, or create it."""
+    check_owner(directory / marker_name)
+    check_access({directory: [marker_name, CONFIG_NAME, ENV_NAME]})
+
+
+def files_of_daemon(daemon_id: str) -> list[str]:
+    """Return glob patterns for what a daemon needs in a cluster's directory.
+
+    The rest may be another account's, such as the data of a worker that runs as root for its cron jobs.
+    """
+    own = f"data/{daemon_id}"
+    patterns = ["certificates", "certificates/authority.*", f"certificates/*-{daemon_id}.*"]
+    patterns += ["data", "data/_*", f"data/_*/{daemon_id}", own]
+    patterns += [f"{parent}/{each}" for parent in (own, f"data/_releases/{daemon_id}") for each in DAEMON_FILES]
+    return patterns
 
 
 def load_config(directory: Path, marker_name: str = MARKER_NAME) -> ClusterConfig | None:

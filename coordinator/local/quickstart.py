@@ -27,6 +27,7 @@ from coordinator.common.config.settings import (
 )
 from coordinator.common.console.output import join_lines
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime.accounts import check_access
 from coordinator.common.runtime.files import write_durably
 from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.cron.model import PRIORITY_CLASSES, CronJobSpec
@@ -34,7 +35,7 @@ from coordinator.features.quotas.policy import DEV_PROFILE
 from coordinator.local.daemons import running_with
 from coordinator.local.errors import LocalError
 from coordinator.local.local_cluster import LocalCluster, WaitTimeout, make_config, wait_until
-from coordinator.local.machine import master_at, save_config
+from coordinator.local.machine import files_of_daemon, master_at, save_config
 from coordinator.local.ports import free_ports
 
 MARKER_NAME = "quickstart.json"
@@ -141,13 +142,17 @@ def save_directory(directory: Path, config: ClusterConfig) -> None:
 
 
 def check_not_in_use(directory: Path, config: ClusterConfig, daemon_ids: Sequence[str]) -> None:
-    """Raise LocalError if daemons already run from the directory or a port of these is taken."""
+    """Raise LocalError if daemons already run from the directory or a port of these is taken.
+
+    Raise WrongAccount if their files are another account's. They would otherwise fail one by one, in their logs.
+    """
     if running := sorted(running_with(directory / CONFIG_NAME)):
         names = ", ".join(f"{name} (process {process})" for process, name in running)
         raise LocalError(
             f"{directory} is in use by {names}; stop the command or service that started them, "
             f"or run: kill {' '.join(str(process) for process, _ in running)}"
         )
+    check_access({directory: [pattern for each in daemon_ids for pattern in files_of_daemon(each)]})
     daemons: list[MasterSettings | WorkerSettings] = [*config.masters, *config.workers]
     for daemon in daemons:
         if daemon.id in daemon_ids:

@@ -25,7 +25,7 @@ from coordinator.common.model.errors import CoordinatorError, MasterRemoved
 from coordinator.common.model.extras import check_extra
 from coordinator.common.runtime import logs
 from coordinator.common.runtime.build import build_version, version_option
-from coordinator.common.runtime.data_format import check_format
+from coordinator.common.runtime.data_format import check_daemon_directory
 from coordinator.common.runtime.entry_point import fail, new_event_loop, on_stop_signal
 from coordinator.common.runtime.files import named_working_directory
 from coordinator.common.runtime.open_files import raise_open_file_limit
@@ -102,7 +102,8 @@ def main(config_path: Path | None, master_id: str, env_path: Path | None, worker
         logs.configure(config.logging, master_id)
         raise_open_file_limit()
         build_version()  # Reads files, so not on the event loop.
-        check_format(Path(config.data_directory, master_id))  # The lock checks it too, but only after the next line.
+        # The lock checks it too, but only after the next line.
+        check_daemon_directory(Path(config.data_directory, master_id))
         withdraw_stop(Path(config.data_directory))
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             runner.run(_run(config, master_id, partial(load, config_path), machine=machine))

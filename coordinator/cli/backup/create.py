@@ -29,7 +29,8 @@ from coordinator.common.model.errors import (
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.runtime.build import build_version
 from coordinator.common.runtime.data_format import check_format
-from coordinator.common.runtime.lock import DirectoryLock, DirectoryLocked
+from coordinator.common.runtime.lock import FILE_NAME as LOCK_NAME
+from coordinator.common.runtime.lock import DirectoryLocked, lock_file
 from coordinator.core.machine.backup import decode_backup, encode_backup
 from coordinator.core.machine.state import State
 from coordinator.core.raft.storage.files import ADVICE
@@ -180,7 +181,12 @@ def _copy_stopped(directory: Path, copy: Path) -> None:
     """Copy a master's files, without subdirectories. Raises DirectoryLocked if the master is running."""
     with ExitStack() as held:
         try:
-            held.enter_context(DirectoryLock(directory))
+            # Not DirectoryLock, which creates the file. The master could not open one that root has created.
+            lock_file(held.enter_context((directory / LOCK_NAME).open("r+b")))
+        except BlockingIOError:
+            raise DirectoryLocked(f"{directory} is in use") from None
+        except FileNotFoundError:
+            pass  # No master has run here.
         except OSError as error:
             # A failing disk is often mounted read-only, and then no master can be writing to it.
             if error.errno != errno.EROFS:

@@ -24,6 +24,7 @@ from coordinator.common.config.loader import CONFIG_NAME, parse, render
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.common.runtime.accounts import check_access, check_owner
 from coordinator.common.runtime.files import make_private_directory, remove_tree, sync_directory, write_durably
 from coordinator.common.runtime.lock import lock_file
 from coordinator.core.machine.backup import RestoreOptions, make_nonce, restored_id, restored_state, restored_term
@@ -57,6 +58,8 @@ def build_machine(backup: BackupFile, directory: Path, *, fallback: ClusterConfi
 def claiming(directory: Path) -> Iterator[None]:
     """Mark a directory as unfinished during a block. It must be empty, or have the mark of a run that was killed."""
     marker = directory / RECOVERING_NAME
+    check_owner(marker)
+    check_access({directory: ()})
     if not marker.exists():
         require_empty(directory)
     make_private_directory(directory)

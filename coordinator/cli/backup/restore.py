@@ -36,7 +36,7 @@ from coordinator.core.machine.backup import (
     restored_state,
     restored_term,
 )
-from coordinator.core.raft.storage.restore import require_empty, restore_data_directory
+from coordinator.core.raft.storage.restore import check_restorable, restore_data_directory
 
 HOLD_NOTE = "The restored cluster is on hold: it runs nothing and sends nothing until you resume it."
 
@@ -185,7 +185,7 @@ def restore_masters(
     state = restored_state(source.masters, cluster_id, options)
     try:
         for directory in directories.values():
-            require_empty(directory)
+            check_restorable(directory)
         for master_id, directory in directories.items():
             restore_data_directory(
                 directory, f"{config.name}/{master_id}", masters, state, restored_term(source.masters)

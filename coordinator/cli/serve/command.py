@@ -36,7 +36,15 @@ from coordinator.common.runtime.files import write_durably
 from coordinator.local import separate_accounts
 from coordinator.local.apparmor import prepare_sandbox
 from coordinator.local.errors import LocalError
-from coordinator.local.machine import ENV_NAME, TOKEN_NAME, Machine, MachineCluster, load_config, save_config
+from coordinator.local.machine import (
+    ENV_NAME,
+    TOKEN_NAME,
+    Machine,
+    MachineCluster,
+    check_directory_account,
+    load_config,
+    save_config,
+)
 from coordinator.local.quickstart import READY_TIMEOUT_S
 from coordinator.local.service import Service, has_systemd
 
@@ -202,6 +210,7 @@ def _set_up(options: _Options, *, is_installation: bool) -> Machine:
     variables = pick_variables(dict(os.environ), options.variable_names)
     _stop_on_signals()
     directory = (options.directory or state_directory() / "serve").expanduser().absolute()
+    check_directory_account(directory)
     if (directory / ENV_NAME).exists():
         # For the app's first import, and for overrides of the configuration.
         os.environ.update(read_env_file(directory / ENV_NAME) | variables)

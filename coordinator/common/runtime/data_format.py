@@ -1,4 +1,4 @@
-"""Refuse a data directory that this release could misread. All functions block on disk I/O.
+"""Refuse a data directory that this release could misread, or that is another account's. All functions block on I/O.
 
 A daemon's directory has a file with the number of its format, which is written before any data. So data without that
 file has an unknown format. Check a directory before anything is written there, even a lock: the release that wrote it
@@ -8,9 +8,11 @@ must still find it as it was.
 from __future__ import annotations
 
 import glob
+import os
 from pathlib import Path
 
 from coordinator.common.model.errors import CorruptData, UpgradeRequired
+from coordinator.common.runtime.accounts import check_access, check_owner
 from coordinator.common.runtime.files import read_if_exists, write_durably
 
 FORMAT = 1
@@ -27,6 +29,25 @@ _DATA_PATTERNS = (
     "deployment.bin",
 )
 """The data of masters and workers. A new directory may already have other files, such as certificates."""
+DAEMON_FILES = ("*", "*/*")
+"""Glob patterns for what a daemon must be able to open in its directory."""
+
+
+def check_daemon_directory(directory: Path) -> None:
+    """Check that this process may write in a daemon's directory, or create it. Changes nothing.
+
+    Raises:
+        WrongAccount: It belongs to another account, or has files that do.
+        UpgradeRequired, CorruptData, OSError: As `check_format`.
+    """
+    check_account(directory)
+    check_format(directory)
+
+
+def check_account(directory: Path) -> None:
+    """Raise WrongAccount unless this account may write in a daemon's directory, or create it."""
+    check_owner(directory / FORMAT_NAME)
+    check_access({directory: DAEMON_FILES} if os.path.exists(directory) else {directory.parent: ()})
 
 
 def check_format(directory: Path) -> None:

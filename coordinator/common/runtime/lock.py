@@ -1,4 +1,4 @@
-"""Allow only one daemon per data directory, and only one that reads its format.
+"""Allow only one daemon per data directory, and only one that has its account and reads its format.
 
 The operating system releases the lock when the process exits, even after a crash. The lock file is never deleted. It
 contains the holder's process id, for error messages.
@@ -15,7 +15,8 @@ from typing import BinaryIO
 import filelock
 
 from coordinator.common.model.errors import DefiniteError
-from coordinator.common.runtime.data_format import check_format, record_format
+from coordinator.common.runtime.accounts import check_access
+from coordinator.common.runtime.data_format import check_daemon_directory, record_format
 from coordinator.common.runtime.files import make_private_directory
 
 FILE_NAME = "lock"
@@ -39,10 +40,12 @@ class DirectoryLock:
 
         Raises:
             DirectoryLocked: The lock is already held.
+            WrongAccount: The directory is another account's, and is unchanged.
             UpgradeRequired, CorruptData: The directory has another format, and is unchanged.
             OSError: The directory cannot be created or written.
         """
-        check_format(self._path.parent)
+        check_daemon_directory(self._path.parent)
+        check_access({self._path: ()}, file_mode=os.R_OK | os.W_OK)
         make_private_directory(self._path.parent)
         # Mode "w" would erase the current holder's process id.
         file = os.fdopen(os.open(self._path, os.O_RDWR | os.O_CREAT, 0o644), "r+b")

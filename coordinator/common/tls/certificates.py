@@ -21,6 +21,7 @@ import hashlib
 import os
 import re
 import secrets
+import sys
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
@@ -37,6 +38,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.model.errors import ConfigError, InvalidRequest
 from coordinator.common.model.options import check_id
+from coordinator.common.runtime.accounts import find_other_owner
 from coordinator.common.runtime.files import PRIVATE_FILE_MODE, replace_file, sync_file, touch_private
 from coordinator.common.tls.constraints import URI_PREFIX, decode_constraints, encode_constraints, validate_constraints
 
@@ -542,11 +544,17 @@ def _write(path: Path, data: bytes, mode: int) -> None:
     """Replace a file atomically. Its permissions never exceed `mode`, even briefly."""
     temporary = path.with_name(f".{os.getpid()}.{path.name}.new")  # Daemons can share a directory.
     temporary.unlink(missing_ok=True)
-    if mode == PRIVATE_FILE_MODE:
+    if sys.platform == "win32" and mode == PRIVATE_FILE_MODE:
         touch_private(temporary, exist_ok=False)
+        file = temporary.open("wb")
     else:
-        temporary.touch(mode, exist_ok=False)
-    with temporary.open("r+b") as file:
+        # In one step, so that the directory's owner cannot slip in a link to a file of root's.
+        file = open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode))
+    with file:
+        # Root is not refused here, because often only root can read the CA's key.
+        owner = find_other_owner(path)
+        if sys.platform != "win32" and owner:
+            os.fchown(file.fileno(), owner.user_id, owner.group_id)
         file.write(data)
         file.flush()
         sync_file(file.fileno())

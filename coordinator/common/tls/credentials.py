@@ -27,6 +27,7 @@ from grpc import aio
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import WallMs
 from coordinator.common.model.errors import ConfigError
+from coordinator.common.runtime.accounts import check_access
 from coordinator.common.tls import tls
 from coordinator.common.tls.certificates import (
     CertificateFiles,
@@ -216,7 +217,7 @@ def load(files: CertificateFiles, cluster: str = "", role: Role | None = None, i
 
 
 def daemon_credentials(config: ClusterConfig, role: Role, daemon_id: str) -> Credentials | None:
-    """Load a daemon's credentials. In plaintext mode, warn and return None. Raises ConfigError."""
+    """Load a daemon's credentials. In plaintext mode, warn and return None. Raises ConfigError or WrongAccount."""
     if config.security.mode == PLAINTEXT:
         _log.warning(
             'security.mode is "plaintext": anyone who can connect has full access to the cluster; '
@@ -224,6 +225,7 @@ def daemon_credentials(config: ClusterConfig, role: Role, daemon_id: str) -> Cre
         )
         return None
     files = leaf_files(Path(config.security.directory), role, daemon_id)
+    check_access(dict.fromkeys([files.ca, files.certificate, files.key], ()))
     if (found := describe(files.certificate).identity) and id_space(found.role) is role:
         role = found.role  # The certificate decides whether a worker is an instance.
     return load(files, config.name, role, daemon_id)

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from coordinator.common.model.errors import RefusalReason, Refused
-from coordinator.common.runtime.data_format import FORMAT_NAME, check_format, record_format
+from coordinator.common.runtime.data_format import FORMAT_NAME, check_account, check_format, record_format
 from coordinator.common.runtime.files import make_private_directory, write_durably
 from coordinator.core.machine.state import State
 from coordinator.core.raft.protocol.entry import NO_OP
@@ -39,10 +39,16 @@ def require_empty(directory: Path) -> None:
         )
 
 
-def restore_data_directory(directory: Path, owner: str, masters: Iterable[str], state: State, term: int) -> None:
-    """Create the data directory of `owner`, given as "<cluster name>/<master id>". Raises Refused or OSError."""
+def check_restorable(directory: Path) -> None:
+    """Raise CoordinatorError or OSError unless this process may restore a master into the directory."""
+    check_account(directory)
     require_empty(directory)
     check_format(directory)
+
+
+def restore_data_directory(directory: Path, owner: str, masters: Iterable[str], state: State, term: int) -> None:
+    """Create the data directory of `owner`, given as "<cluster name>/<master id>". Raises Refused or OSError."""
+    check_restorable(directory)
     make_private_directory(directory)
     record_format(directory)
     identity = DiskIdentity(directory)

@@ -38,6 +38,7 @@ from coordinator.common.model.errors import (
     Unauthenticated,
     Unreachable,
 )
+from coordinator.common.runtime.accounts import check_access, check_owner
 from coordinator.common.runtime.data_format import check_format
 from coordinator.common.runtime.files import make_private_directory, read_if_exists, write_durably
 from coordinator.common.runtime.join_token import JOIN_TOKEN_VARIABLE
@@ -87,6 +88,8 @@ def join_cluster(
     token = JoinToken.decode(token_text) if token_text else None
     directory = directory.expanduser().absolute()
     data_directory = directory / "data"
+    check_owner(directory / STATE_FILE)
+    check_access({directory: [STATE_FILE]})
     check_format(data_directory / node_id)
     path, files = directory / STATE_FILE, certificates.leaf_files(directory / "certificates", Role.WORKER, node_id)
     saved = _read_saved(path, node_id)
