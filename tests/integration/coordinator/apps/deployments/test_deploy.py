@@ -477,7 +477,7 @@ def test_a_deployment_that_removes_the_handler_of_an_unfinished_task_is_refused(
     assert (status, "2 would lose their handler" in said) == (1, True), said
     waiting.cancel()
     delayed.cancel()
-    site.deploy(renamed)
+    site.deploy(renamed, "--remove-tasks")
 
 
 @pytest.mark.full
@@ -828,7 +828,7 @@ def test_a_resident_keeps_the_old_code_while_that_can_serve_it(site: Site) -> No
     site.deploy(TWO + "app.task(visit, name='revisit')")
     assert (site.call("visit", "ann"), site.call("visit", "cy")) == ("one", "two")
     assert site.call("revisit", "bob") == "two"
-    site.deploy(TWO, "--grace", "0")
+    site.deploy(TWO, "--remove-tasks", "--grace", "0")
     deployments = site.client.deployments
     wait_until(lambda: not any(deployments.get(each).outdated_attempts for each in WORKERS), "the residents have left")
     assert site.call("visit", "ann") == "two"
