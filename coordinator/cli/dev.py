@@ -73,7 +73,7 @@ _new_directory_option = click.option(
 @click.option(
     "--dir",
     "directory",
-    type=click.Path(path_type=Path),
+    type=click.Path(readable=False, path_type=Path),  # A later check says how to repair it.
     help="Directory for configuration, data and logs (default: ~/.local/state/coordinator/quickstart).",
 )
 @pass_session

@@ -49,7 +49,7 @@ DEREGISTER_TIMEOUT_S = 60.0
 directory_option = click.option(
     "--dir",
     "directory",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=click.Path(file_okay=False, readable=False, path_type=Path),  # A later check says how to repair it.
     help="The worker's directory (default: ~/.local/state/coordinator/workers/NODE).",
 )
 drain_timeout_option = click.option(
@@ -106,7 +106,7 @@ def join(
         raise click.UsageError("--join cannot be combined with --config or --dry-run")
     worker = _local_worker(node, directory)
     check_owner(worker.config)
-    check_access({worker.directory: [worker.config.name, *files_of_daemon(node)]})
+    check_access({worker.directory: files_of_daemon(node)})
     check_format(worker.data_directory / node)
     if worker.config.exists() and worker.joined_id() is None:
         raise LocalError(f"joining would overwrite {worker.config}; choose another --dir")
@@ -224,6 +224,7 @@ def _local_worker(node: str, directory: Path | None) -> LocalWorker:
     try:
         owner = worker.joined_id()
     except OSError as error:
+        check_access({worker.directory: [worker.config.name]})  # If this is the cause, its error has the repair.
         raise LocalError(f"cannot read {worker.config}: {error.strerror}") from None
     if owner not in (None, node):
         raise LocalError(f"{worker.directory} belongs to worker {owner!r}, not {node!r}; check the id and --dir")

@@ -59,7 +59,7 @@ def restore() -> None:
 
 @restore.command("cluster")
 @click.argument("location")
-@click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@click.argument("directory", type=click.Path(file_okay=False, readable=False, path_type=Path))
 @choice_options
 @_config_option
 @_loss_option

@@ -61,7 +61,7 @@ _OPTIONS = (
     click.option(
         "--dir",
         "directory",
-        type=click.Path(file_okay=False, path_type=Path),
+        type=click.Path(file_okay=False, readable=False, path_type=Path),  # A later check says how to repair it.
         help="Directory for configuration, keys and data (default: ~/.local/state/coordinator/serve).",
     ),
     click.option(

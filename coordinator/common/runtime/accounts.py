@@ -111,7 +111,7 @@ def check_access(patterns_by_path: Mapping[Path, Iterable[str]], *, file_mode: i
     repair = shlex.join(["sudo", "chown", "-R", _own_account(), *map(str, closed_by_path)])
     raise WrongAccount(
         f"{first.path} belongs to {_describe(first.user_id)}, and {_describe(os.geteuid())} cannot use it; "
-        f"run `{repair}`, or run this command as its owner"
+        f"run this command as its owner or, if the path is only for this cluster, run `{repair}`"
     )
 
 

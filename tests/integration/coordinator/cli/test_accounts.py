@@ -146,6 +146,7 @@ def test_one_command_repairs_what_a_start_as_root_has_left(cluster: Cluster) -> 
 def test_a_spoiled_machine_starts_no_daemon(cluster: Cluster, command: str, marker: str, spoiled: str) -> None:
     """`serve` would otherwise restart a failing master forever."""
     place = cluster.directory / "place"
+    place.mkdir(0o700)
     (place / "data/m1").mkdir(0o700, parents=True)
     (place / marker).write_text('{"master": "m1", "worker": "w1"}')
     config = cluster.config_path.read_text()
@@ -155,6 +156,20 @@ def test_a_spoiled_machine_starts_no_daemon(cluster: Cluster, command: str, mark
     give(place / spoiled, "root")
     repair_as_advised(f"clusterctl {command} --dir place --app {APP}", cluster.directory)
     assert {path.owner() for path in place.rglob("*")} == {ACCOUNT}
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "worker-agent --id w1 --join 127.0.0.1:1 --dir place",
+        "clusterctl nodes join w1 --join 127.0.0.1:1 --dir place",
+        pytest.param(f"clusterctl restore cluster {BACKUP} place", id="restore cluster"),
+    ],
+)
+def test_a_closed_directory_is_explained(cluster: Cluster, command: str) -> None:
+    """The command line's parser would only say that it is not readable."""
+    (cluster.directory / "place").mkdir(0o700)
+    repair_as_advised(command, cluster.directory)
 
 
 def test_a_volume_that_is_shared_through_a_group_is_used(cluster: Cluster) -> None:
