@@ -24,13 +24,17 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x63oordinator/api/v1/backup.proto\x12\x0e\x63oordinator.v1\"\x8a\x01\n\x0fScheduledBackup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x63luster\x18\x02 \x01(\t\x12\x15\n\rtaken_unix_ms\x18\x03 \x01(\x03\x12\x15\n\ris_unfinished\x18\x04 \x01(\x08\x12\x12\n\nis_partial\x18\x05 \x01(\x08\x12\x16\n\x0eis_beside_data\x18\x06 \x01(\x08\"&\n\x12ListBackupsRequest\x12\x10\n\x08is_local\x18\x01 \x01(\x08\"G\n\x13ListBackupsResponse\x12\x30\n\x07\x62\x61\x63kups\x18\x01 \x03(\x0b\x32\x1f.coordinator.v1.ScheduledBackup\"H\n\x11\x42\x61\x63kupDestination\x12\x11\n\tmaster_id\x18\x01 \x01(\t\x12\x12\n\ninterval_s\x18\x02 \x01(\x01\x12\x0c\n\x04keep\x18\x03 \x01(\r\"1\n\x1dListBackupDestinationsRequest\x12\x10\n\x08is_local\x18\x01 \x01(\x08\"Y\n\x1eListBackupDestinationsResponse\x12\x37\n\x0c\x64\x65stinations\x18\x01 \x03(\x0b\x32!.coordinator.v1.BackupDestination\"\x13\n\x11TakeBackupRequest\"E\n\x12TakeBackupResponse\x12/\n\x06\x62\x61\x63kup\x18\x01 \x01(\x0b\x32\x1f.coordinator.v1.ScheduledBackup2\xb5\x02\n\rBackupService\x12V\n\x0bListBackups\x12\".coordinator.v1.ListBackupsRequest\x1a#.coordinator.v1.ListBackupsResponse\x12w\n\x16ListBackupDestinations\x12-.coordinator.v1.ListBackupDestinationsRequest\x1a..coordinator.v1.ListBackupDestinationsResponse\x12S\n\nTakeBackup\x12!.coordinator.v1.TakeBackupRequest\x1a\".coordinator.v1.TakeBackupResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x63oordinator/api/v1/backup.proto\x12\x0e\x63oordinator.v1\"\x8a\x01\n\x0fScheduledBackup\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x63luster\x18\x02 \x01(\t\x12\x15\n\rtaken_unix_ms\x18\x03 \x01(\x03\x12\x15\n\ris_unfinished\x18\x04 \x01(\x08\x12\x12\n\nis_partial\x18\x05 \x01(\x08\x12\x16\n\x0eis_beside_data\x18\x06 \x01(\x08\"&\n\x12ListBackupsRequest\x12\x10\n\x08is_local\x18\x01 \x01(\x08\"G\n\x13ListBackupsResponse\x12\x30\n\x07\x62\x61\x63kups\x18\x01 \x03(\x0b\x32\x1f.coordinator.v1.ScheduledBackup\"H\n\x11\x42\x61\x63kupDestination\x12\x11\n\tmaster_id\x18\x01 \x01(\t\x12\x12\n\ninterval_s\x18\x02 \x01(\x01\x12\x0c\n\x04keep\x18\x03 \x01(\r\"1\n\x1dListBackupDestinationsRequest\x12\x10\n\x08is_local\x18\x01 \x01(\x08\"Y\n\x1eListBackupDestinationsResponse\x12\x37\n\x0c\x64\x65stinations\x18\x01 \x03(\x0b\x32!.coordinator.v1.BackupDestination\"\x13\n\x11TakeBackupRequest\"E\n\x12TakeBackupResponse\x12/\n\x06\x62\x61\x63kup\x18\x01 \x01(\x0b\x32\x1f.coordinator.v1.ScheduledBackup2\xbf\x02\n\rBackupService\x12[\n\x0bListBackups\x12\".coordinator.v1.ListBackupsRequest\x1a#.coordinator.v1.ListBackupsResponse\"\x03\x90\x02\x01\x12|\n\x16ListBackupDestinations\x12-.coordinator.v1.ListBackupDestinationsRequest\x1a..coordinator.v1.ListBackupDestinationsResponse\"\x03\x90\x02\x01\x12S\n\nTakeBackup\x12!.coordinator.v1.TakeBackupRequest\x1a\".coordinator.v1.TakeBackupResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.backup_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_BACKUPSERVICE'].methods_by_name['ListBackups']._loaded_options = None
+  _globals['_BACKUPSERVICE'].methods_by_name['ListBackups']._serialized_options = b'\220\002\001'
+  _globals['_BACKUPSERVICE'].methods_by_name['ListBackupDestinations']._loaded_options = None
+  _globals['_BACKUPSERVICE'].methods_by_name['ListBackupDestinations']._serialized_options = b'\220\002\001'
   _globals['_SCHEDULEDBACKUP']._serialized_start=52
   _globals['_SCHEDULEDBACKUP']._serialized_end=190
   _globals['_LISTBACKUPSREQUEST']._serialized_start=192
@@ -48,5 +52,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TAKEBACKUPRESPONSE']._serialized_start=542
   _globals['_TAKEBACKUPRESPONSE']._serialized_end=611
   _globals['_BACKUPSERVICE']._serialized_start=614
-  _globals['_BACKUPSERVICE']._serialized_end=923
+  _globals['_BACKUPSERVICE']._serialized_end=933
 # @@protoc_insertion_point(module_scope)

@@ -25,13 +25,19 @@ _sym_db = _symbol_database.Default()
 from coordinator.api.v1 import enrolment_types_pb2 as coordinator_dot_api_dot_v1_dot_enrolment__types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"coordinator/api/v1/enrolment.proto\x12\x0e\x63oordinator.v1\x1a(coordinator/api/v1/enrolment_types.proto\"\\\n\x16\x43reateJoinTokenRequest\x12.\n\x05token\x18\x01 \x01(\x0b\x32\x1f.coordinator.v1.CreateJoinToken\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"=\n\x17\x43reateJoinTokenResponse\x12\x0f\n\x07\x63\x61_hash\x18\x01 \x01(\x0c\x12\x11\n\taddresses\x18\x02 \x03(\t\"\x17\n\x15ListJoinTokensRequest\"I\n\x16ListJoinTokensResponse\x12/\n\x06tokens\x18\x01 \x03(\x0b\x32\x1f.coordinator.v1.JoinTokenRecord\"8\n\x16RevokeJoinTokenRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x19\n\x17RevokeJoinTokenResponse\")\n\x16GetWorkerConfigRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\"\'\n\x17GetWorkerConfigResponse\x12\x0c\n\x04toml\x18\x01 \x01(\t\"\x1a\n\x18\x45xportMasterFilesRequest\"9\n\x19\x45xportMasterFilesResponse\x12\x0c\n\x04toml\x18\x01 \x01(\t\x12\x0e\n\x06\x63\x61_key\x18\x02 \x01(\x0c\"\\\n\x0bJoinRequest\x12\x10\n\x08token_id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x17\n\x0fsigning_request\x18\x03 \x01(\x0c\x12\x11\n\tsignature\x18\x04 \x01(\x0c\"S\n\x0cJoinResponse\x12\x16\n\x0e\x63\x61_certificate\x18\x01 \x01(\x0c\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\x12\x16\n\x0egrpc_addresses\x18\x03 \x03(\t2\x89\x04\n\x10\x45nrolmentService\x12\x62\n\x0f\x43reateJoinToken\x12&.coordinator.v1.CreateJoinTokenRequest\x1a\'.coordinator.v1.CreateJoinTokenResponse\x12_\n\x0eListJoinTokens\x12%.coordinator.v1.ListJoinTokensRequest\x1a&.coordinator.v1.ListJoinTokensResponse\x12\x62\n\x0fRevokeJoinToken\x12&.coordinator.v1.RevokeJoinTokenRequest\x1a\'.coordinator.v1.RevokeJoinTokenResponse\x12\x62\n\x0fGetWorkerConfig\x12&.coordinator.v1.GetWorkerConfigRequest\x1a\'.coordinator.v1.GetWorkerConfigResponse\x12h\n\x11\x45xportMasterFiles\x12(.coordinator.v1.ExportMasterFilesRequest\x1a).coordinator.v1.ExportMasterFilesResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"coordinator/api/v1/enrolment.proto\x12\x0e\x63oordinator.v1\x1a(coordinator/api/v1/enrolment_types.proto\"\\\n\x16\x43reateJoinTokenRequest\x12.\n\x05token\x18\x01 \x01(\x0b\x32\x1f.coordinator.v1.CreateJoinToken\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"=\n\x17\x43reateJoinTokenResponse\x12\x0f\n\x07\x63\x61_hash\x18\x01 \x01(\x0c\x12\x11\n\taddresses\x18\x02 \x03(\t\"\x17\n\x15ListJoinTokensRequest\"I\n\x16ListJoinTokensResponse\x12/\n\x06tokens\x18\x01 \x03(\x0b\x32\x1f.coordinator.v1.JoinTokenRecord\"8\n\x16RevokeJoinTokenRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x19\n\x17RevokeJoinTokenResponse\")\n\x16GetWorkerConfigRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\t\"\'\n\x17GetWorkerConfigResponse\x12\x0c\n\x04toml\x18\x01 \x01(\t\"\x1a\n\x18\x45xportMasterFilesRequest\"9\n\x19\x45xportMasterFilesResponse\x12\x0c\n\x04toml\x18\x01 \x01(\t\x12\x0e\n\x06\x63\x61_key\x18\x02 \x01(\x0c\"\\\n\x0bJoinRequest\x12\x10\n\x08token_id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x17\n\x0fsigning_request\x18\x03 \x01(\x0c\x12\x11\n\tsignature\x18\x04 \x01(\x0c\"S\n\x0cJoinResponse\x12\x16\n\x0e\x63\x61_certificate\x18\x01 \x01(\x0c\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\x12\x16\n\x0egrpc_addresses\x18\x03 \x03(\t2\x98\x04\n\x10\x45nrolmentService\x12\x62\n\x0f\x43reateJoinToken\x12&.coordinator.v1.CreateJoinTokenRequest\x1a\'.coordinator.v1.CreateJoinTokenResponse\x12\x64\n\x0eListJoinTokens\x12%.coordinator.v1.ListJoinTokensRequest\x1a&.coordinator.v1.ListJoinTokensResponse\"\x03\x90\x02\x01\x12\x62\n\x0fRevokeJoinToken\x12&.coordinator.v1.RevokeJoinTokenRequest\x1a\'.coordinator.v1.RevokeJoinTokenResponse\x12g\n\x0fGetWorkerConfig\x12&.coordinator.v1.GetWorkerConfigRequest\x1a\'.coordinator.v1.GetWorkerConfigResponse\"\x03\x90\x02\x01\x12m\n\x11\x45xportMasterFiles\x12(.coordinator.v1.ExportMasterFilesRequest\x1a).coordinator.v1.ExportMasterFilesResponse\"\x03\x90\x02\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.enrolment_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_ENROLMENTSERVICE'].methods_by_name['ListJoinTokens']._loaded_options = None
+  _globals['_ENROLMENTSERVICE'].methods_by_name['ListJoinTokens']._serialized_options = b'\220\002\001'
+  _globals['_ENROLMENTSERVICE'].methods_by_name['GetWorkerConfig']._loaded_options = None
+  _globals['_ENROLMENTSERVICE'].methods_by_name['GetWorkerConfig']._serialized_options = b'\220\002\001'
+  _globals['_ENROLMENTSERVICE'].methods_by_name['ExportMasterFiles']._loaded_options = None
+  _globals['_ENROLMENTSERVICE'].methods_by_name['ExportMasterFiles']._serialized_options = b'\220\002\001'
   _globals['_CREATEJOINTOKENREQUEST']._serialized_start=96
   _globals['_CREATEJOINTOKENREQUEST']._serialized_end=188
   _globals['_CREATEJOINTOKENRESPONSE']._serialized_start=190
@@ -57,5 +63,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_JOINRESPONSE']._serialized_start=703
   _globals['_JOINRESPONSE']._serialized_end=786
   _globals['_ENROLMENTSERVICE']._serialized_start=789
-  _globals['_ENROLMENTSERVICE']._serialized_end=1310
+  _globals['_ENROLMENTSERVICE']._serialized_end=1325
 # @@protoc_insertion_point(module_scope)

@@ -24,13 +24,15 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63oordinator/api/v1/keys.proto\x12\x0e\x63oordinator.v1\"-\n\x17RotateSecretsKeyRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\".\n\x18RotateSecretsKeyResponse\x12\x12\n\nkey_number\x18\x01 \x01(\r\"\x17\n\x15GetClusterKeysRequest\"g\n\x16GetClusterKeysResponse\x12)\n\x04keys\x18\x01 \x01(\x0b\x32\x1b.coordinator.v1.ClusterKeys\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x12\x12\n\ncluster_id\x18\x03 \x01(\t\"z\n\x0b\x43lusterKeys\x12\x13\n\x0btask_id_key\x18\x01 \x01(\x0c\x12,\n\ngrant_keys\x18\x02 \x03(\x0b\x32\x18.coordinator.v1.GrantKey\x12\x12\n\nis_exposed\x18\x03 \x01(\x08\x12\x14\n\x0csecrets_keys\x18\x04 \x03(\x0c\"O\n\x08GrantKey\x12\x0e\n\x06secret\x18\x01 \x01(\x0c\x12\x1a\n\x12signs_from_unix_ms\x18\x02 \x01(\x03\x12\x17\n\x0f\x65xpires_unix_ms\x18\x03 \x01(\x03\"Q\n\x11UpdateClusterKeys\x12\x13\n\x0btask_id_key\x18\x01 \x01(\x0c\x12\x11\n\tgrant_key\x18\x02 \x01(\x0c\x12\x14\n\x0cgrant_ttl_ms\x18\x03 \x01(\x03\"\x1f\n\rAddSecretsKey\x12\x0e\n\x06secret\x18\x01 \x01(\x0c\"\x89\x01\n\x05Grant\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0f\n\x07task_id\x18\x02 \x01(\t\x12\x11\n\ttask_name\x18\x03 \x01(\t\x12\x0c\n\x04pool\x18\x04 \x01(\t\x12\x13\n\x0binstance_id\x18\x05 \x01(\t\x12\x17\n\x0f\x65xpires_unix_ms\x18\x06 \x01(\x03\x12\x12\n\ngeneration\x18\x07 \x01(\x04\x32\xd4\x01\n\nKeyService\x12_\n\x0eGetClusterKeys\x12%.coordinator.v1.GetClusterKeysRequest\x1a&.coordinator.v1.GetClusterKeysResponse\x12\x65\n\x10RotateSecretsKey\x12\'.coordinator.v1.RotateSecretsKeyRequest\x1a(.coordinator.v1.RotateSecretsKeyResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63oordinator/api/v1/keys.proto\x12\x0e\x63oordinator.v1\"-\n\x17RotateSecretsKeyRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\".\n\x18RotateSecretsKeyResponse\x12\x12\n\nkey_number\x18\x01 \x01(\r\"\x17\n\x15GetClusterKeysRequest\"g\n\x16GetClusterKeysResponse\x12)\n\x04keys\x18\x01 \x01(\x0b\x32\x1b.coordinator.v1.ClusterKeys\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x12\x12\n\ncluster_id\x18\x03 \x01(\t\"z\n\x0b\x43lusterKeys\x12\x13\n\x0btask_id_key\x18\x01 \x01(\x0c\x12,\n\ngrant_keys\x18\x02 \x03(\x0b\x32\x18.coordinator.v1.GrantKey\x12\x12\n\nis_exposed\x18\x03 \x01(\x08\x12\x14\n\x0csecrets_keys\x18\x04 \x03(\x0c\"O\n\x08GrantKey\x12\x0e\n\x06secret\x18\x01 \x01(\x0c\x12\x1a\n\x12signs_from_unix_ms\x18\x02 \x01(\x03\x12\x17\n\x0f\x65xpires_unix_ms\x18\x03 \x01(\x03\"Q\n\x11UpdateClusterKeys\x12\x13\n\x0btask_id_key\x18\x01 \x01(\x0c\x12\x11\n\tgrant_key\x18\x02 \x01(\x0c\x12\x14\n\x0cgrant_ttl_ms\x18\x03 \x01(\x03\"\x1f\n\rAddSecretsKey\x12\x0e\n\x06secret\x18\x01 \x01(\x0c\"\x89\x01\n\x05Grant\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0f\n\x07task_id\x18\x02 \x01(\t\x12\x11\n\ttask_name\x18\x03 \x01(\t\x12\x0c\n\x04pool\x18\x04 \x01(\t\x12\x13\n\x0binstance_id\x18\x05 \x01(\t\x12\x17\n\x0f\x65xpires_unix_ms\x18\x06 \x01(\x03\x12\x12\n\ngeneration\x18\x07 \x01(\x04\x32\xd9\x01\n\nKeyService\x12\x64\n\x0eGetClusterKeys\x12%.coordinator.v1.GetClusterKeysRequest\x1a&.coordinator.v1.GetClusterKeysResponse\"\x03\x90\x02\x01\x12\x65\n\x10RotateSecretsKey\x12\'.coordinator.v1.RotateSecretsKeyRequest\x1a(.coordinator.v1.RotateSecretsKeyResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.keys_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_KEYSERVICE'].methods_by_name['GetClusterKeys']._loaded_options = None
+  _globals['_KEYSERVICE'].methods_by_name['GetClusterKeys']._serialized_options = b'\220\002\001'
   _globals['_ROTATESECRETSKEYREQUEST']._serialized_start=49
   _globals['_ROTATESECRETSKEYREQUEST']._serialized_end=94
   _globals['_ROTATESECRETSKEYRESPONSE']._serialized_start=96
@@ -50,5 +52,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GRANT']._serialized_start=596
   _globals['_GRANT']._serialized_end=733
   _globals['_KEYSERVICE']._serialized_start=736
-  _globals['_KEYSERVICE']._serialized_end=948
+  _globals['_KEYSERVICE']._serialized_end=953
 # @@protoc_insertion_point(module_scope)

@@ -24,17 +24,19 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x63oordinator/api/v1/launch.proto\x12\x0e\x63oordinator.v1\"x\n\x11ReadOutputRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x14\n\x0coffset_bytes\x18\x04 \x01(\x04\x12\x0e\n\x06\x66ollow\x18\x05 \x01(\x08\"I\n\x12ReadOutputResponse\x12\x0f\n\x07\x61ttempt\x18\x01 \x01(\r\x12\x14\n\x0coffset_bytes\x18\x02 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x32\x66\n\rLaunchService\x12U\n\nReadOutput\x12!.coordinator.v1.ReadOutputRequest\x1a\".coordinator.v1.ReadOutputResponse0\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x63oordinator/api/v1/launch.proto\x12\x0e\x63oordinator.v1\"x\n\x11ReadOutputRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x14\n\x0coffset_bytes\x18\x04 \x01(\x04\x12\x0e\n\x06\x66ollow\x18\x05 \x01(\x08\"I\n\x12ReadOutputResponse\x12\x0f\n\x07\x61ttempt\x18\x01 \x01(\r\x12\x14\n\x0coffset_bytes\x18\x02 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x32k\n\rLaunchService\x12Z\n\nReadOutput\x12!.coordinator.v1.ReadOutputRequest\x1a\".coordinator.v1.ReadOutputResponse\"\x03\x90\x02\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.launch_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_LAUNCHSERVICE'].methods_by_name['ReadOutput']._loaded_options = None
+  _globals['_LAUNCHSERVICE'].methods_by_name['ReadOutput']._serialized_options = b'\220\002\001'
   _globals['_READOUTPUTREQUEST']._serialized_start=51
   _globals['_READOUTPUTREQUEST']._serialized_end=171
   _globals['_READOUTPUTRESPONSE']._serialized_start=173
   _globals['_READOUTPUTRESPONSE']._serialized_end=246
   _globals['_LAUNCHSERVICE']._serialized_start=248
-  _globals['_LAUNCHSERVICE']._serialized_end=350
+  _globals['_LAUNCHSERVICE']._serialized_end=355
 # @@protoc_insertion_point(module_scope)

@@ -24,13 +24,15 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63oordinator/api/v1/link.proto\x12\x0e\x63oordinator.v1\"\x17\n\x15GetPeerAddressRequest\")\n\x16GetPeerAddressResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\"H\n\x0cRelayRequest\x12\x14\n\x0cgrpc_address\x18\x01 \x01(\t\x12\x14\n\x0cis_peer_port\x18\x02 \x01(\x08\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\"\x1d\n\rRelayResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x32\xb8\x01\n\x0bLinkService\x12_\n\x0eGetPeerAddress\x12%.coordinator.v1.GetPeerAddressRequest\x1a&.coordinator.v1.GetPeerAddressResponse\x12H\n\x05Relay\x12\x1c.coordinator.v1.RelayRequest\x1a\x1d.coordinator.v1.RelayResponse(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63oordinator/api/v1/link.proto\x12\x0e\x63oordinator.v1\"\x17\n\x15GetPeerAddressRequest\")\n\x16GetPeerAddressResponse\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\"H\n\x0cRelayRequest\x12\x14\n\x0cgrpc_address\x18\x01 \x01(\t\x12\x14\n\x0cis_peer_port\x18\x02 \x01(\x08\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\"\x1d\n\rRelayResponse\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x32\xbd\x01\n\x0bLinkService\x12\x64\n\x0eGetPeerAddress\x12%.coordinator.v1.GetPeerAddressRequest\x1a&.coordinator.v1.GetPeerAddressResponse\"\x03\x90\x02\x01\x12H\n\x05Relay\x12\x1c.coordinator.v1.RelayRequest\x1a\x1d.coordinator.v1.RelayResponse(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.link_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_LINKSERVICE'].methods_by_name['GetPeerAddress']._loaded_options = None
+  _globals['_LINKSERVICE'].methods_by_name['GetPeerAddress']._serialized_options = b'\220\002\001'
   _globals['_GETPEERADDRESSREQUEST']._serialized_start=49
   _globals['_GETPEERADDRESSREQUEST']._serialized_end=72
   _globals['_GETPEERADDRESSRESPONSE']._serialized_start=74
@@ -40,5 +42,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RELAYRESPONSE']._serialized_start=191
   _globals['_RELAYRESPONSE']._serialized_end=220
   _globals['_LINKSERVICE']._serialized_start=223
-  _globals['_LINKSERVICE']._serialized_end=407
+  _globals['_LINKSERVICE']._serialized_end=412
 # @@protoc_insertion_point(module_scope)

@@ -24,13 +24,15 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x63oordinator/api/v1/policy.proto\x12\x0e\x63oordinator.v1\"F\n\rAppliedPolicy\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\x0c\n\x04toml\x18\x02 \x01(\t\x12\x15\n\rremoved_pools\x18\x03 \x03(\t\"\x12\n\x10GetPolicyRequest\"[\n\x11GetPolicyResponse\x12.\n\x07\x61pplied\x18\x01 \x01(\x0b\x32\x1d.coordinator.v1.AppliedPolicy\x12\x16\n\x0e\x65\x66\x66\x65\x63tive_toml\x18\x02 \x01(\t\"U\n\x10SetPolicyRequest\x12-\n\x06policy\x18\x01 \x01(\x0b\x32\x1d.coordinator.v1.AppliedPolicy\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x13\n\x11SetPolicyResponse2\xb3\x01\n\rPolicyService\x12P\n\tGetPolicy\x12 .coordinator.v1.GetPolicyRequest\x1a!.coordinator.v1.GetPolicyResponse\x12P\n\tSetPolicy\x12 .coordinator.v1.SetPolicyRequest\x1a!.coordinator.v1.SetPolicyResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1f\x63oordinator/api/v1/policy.proto\x12\x0e\x63oordinator.v1\"F\n\rAppliedPolicy\x12\x10\n\x08revision\x18\x01 \x01(\x04\x12\x0c\n\x04toml\x18\x02 \x01(\t\x12\x15\n\rremoved_pools\x18\x03 \x03(\t\"\x12\n\x10GetPolicyRequest\"[\n\x11GetPolicyResponse\x12.\n\x07\x61pplied\x18\x01 \x01(\x0b\x32\x1d.coordinator.v1.AppliedPolicy\x12\x16\n\x0e\x65\x66\x66\x65\x63tive_toml\x18\x02 \x01(\t\"U\n\x10SetPolicyRequest\x12-\n\x06policy\x18\x01 \x01(\x0b\x32\x1d.coordinator.v1.AppliedPolicy\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x13\n\x11SetPolicyResponse2\xb8\x01\n\rPolicyService\x12U\n\tGetPolicy\x12 .coordinator.v1.GetPolicyRequest\x1a!.coordinator.v1.GetPolicyResponse\"\x03\x90\x02\x01\x12P\n\tSetPolicy\x12 .coordinator.v1.SetPolicyRequest\x1a!.coordinator.v1.SetPolicyResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.policy_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_POLICYSERVICE'].methods_by_name['GetPolicy']._loaded_options = None
+  _globals['_POLICYSERVICE'].methods_by_name['GetPolicy']._serialized_options = b'\220\002\001'
   _globals['_APPLIEDPOLICY']._serialized_start=51
   _globals['_APPLIEDPOLICY']._serialized_end=121
   _globals['_GETPOLICYREQUEST']._serialized_start=123
@@ -42,5 +44,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SETPOLICYRESPONSE']._serialized_start=323
   _globals['_SETPOLICYRESPONSE']._serialized_end=342
   _globals['_POLICYSERVICE']._serialized_start=345
-  _globals['_POLICYSERVICE']._serialized_end=524
+  _globals['_POLICYSERVICE']._serialized_end=529
 # @@protoc_insertion_point(module_scope)

@@ -25,13 +25,15 @@ _sym_db = _symbol_database.Default()
 from coordinator.api.v1 import provisioning_types_pb2 as coordinator_dot_api_dot_v1_dot_provisioning__types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%coordinator/api/v1/provisioning.proto\x12\x0e\x63oordinator.v1\x1a+coordinator/api/v1/provisioning_types.proto\"\x1d\n\x1bListManagedInstancesRequest\"~\n\x1cListManagedInstancesResponse\x12*\n\x05pools\x18\x01 \x03(\x0b\x32\x1b.coordinator.v1.ManagedPool\x12\x32\n\tinstances\x18\x02 \x03(\x0b\x32\x1f.coordinator.v1.ManagedInstance\"L\n\x16ReplaceInstanceRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\x12\n\nis_rolling\x18\x03 \x01(\x08\"\x19\n\x17ReplaceInstanceResponse2\xec\x01\n\x13ProvisioningService\x12q\n\x14ListManagedInstances\x12+.coordinator.v1.ListManagedInstancesRequest\x1a,.coordinator.v1.ListManagedInstancesResponse\x12\x62\n\x0fReplaceInstance\x12&.coordinator.v1.ReplaceInstanceRequest\x1a\'.coordinator.v1.ReplaceInstanceResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%coordinator/api/v1/provisioning.proto\x12\x0e\x63oordinator.v1\x1a+coordinator/api/v1/provisioning_types.proto\"\x1d\n\x1bListManagedInstancesRequest\"~\n\x1cListManagedInstancesResponse\x12*\n\x05pools\x18\x01 \x03(\x0b\x32\x1b.coordinator.v1.ManagedPool\x12\x32\n\tinstances\x18\x02 \x03(\x0b\x32\x1f.coordinator.v1.ManagedInstance\"L\n\x16ReplaceInstanceRequest\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\x12\n\nis_rolling\x18\x03 \x01(\x08\"\x19\n\x17ReplaceInstanceResponse2\xf1\x01\n\x13ProvisioningService\x12v\n\x14ListManagedInstances\x12+.coordinator.v1.ListManagedInstancesRequest\x1a,.coordinator.v1.ListManagedInstancesResponse\"\x03\x90\x02\x01\x12\x62\n\x0fReplaceInstance\x12&.coordinator.v1.ReplaceInstanceRequest\x1a\'.coordinator.v1.ReplaceInstanceResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.provisioning_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_PROVISIONINGSERVICE'].methods_by_name['ListManagedInstances']._loaded_options = None
+  _globals['_PROVISIONINGSERVICE'].methods_by_name['ListManagedInstances']._serialized_options = b'\220\002\001'
   _globals['_LISTMANAGEDINSTANCESREQUEST']._serialized_start=102
   _globals['_LISTMANAGEDINSTANCESREQUEST']._serialized_end=131
   _globals['_LISTMANAGEDINSTANCESRESPONSE']._serialized_start=133
@@ -41,5 +43,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REPLACEINSTANCERESPONSE']._serialized_start=339
   _globals['_REPLACEINSTANCERESPONSE']._serialized_end=364
   _globals['_PROVISIONINGSERVICE']._serialized_start=367
-  _globals['_PROVISIONINGSERVICE']._serialized_end=603
+  _globals['_PROVISIONINGSERVICE']._serialized_end=608
 # @@protoc_insertion_point(module_scope)

@@ -25,13 +25,17 @@ _sym_db = _symbol_database.Default()
 from coordinator.api.v1 import token_types_pb2 as coordinator_dot_api_dot_v1_dot_token__types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1e\x63oordinator/api/v1/token.proto\x12\x0e\x63oordinator.v1\x1a$coordinator/api/v1/token_types.proto\"T\n\x12\x43reateTokenRequest\x12*\n\x05token\x18\x01 \x01(\x0b\x32\x1b.coordinator.v1.CreateToken\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x15\n\x13\x43reateTokenResponse\"\x13\n\x11ListTokensRequest\";\n\x12ListTokensResponse\x12%\n\x06tokens\x18\x01 \x03(\x0b\x32\x15.coordinator.v1.Token\"6\n\x12RevokeTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x15\n\x13RevokeTokenResponse\")\n\x11SyncTokensRequest\x12\x14\n\x0cknown_digest\x18\x01 \x01(\x0c\"K\n\x12SyncTokensResponse\x12%\n\x06tokens\x18\x01 \x03(\x0b\x32\x15.coordinator.v1.Token\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x32\xe8\x02\n\x0cTokenService\x12V\n\x0b\x43reateToken\x12\".coordinator.v1.CreateTokenRequest\x1a#.coordinator.v1.CreateTokenResponse\x12S\n\nListTokens\x12!.coordinator.v1.ListTokensRequest\x1a\".coordinator.v1.ListTokensResponse\x12V\n\x0bRevokeToken\x12\".coordinator.v1.RevokeTokenRequest\x1a#.coordinator.v1.RevokeTokenResponse\x12S\n\nSyncTokens\x12!.coordinator.v1.SyncTokensRequest\x1a\".coordinator.v1.SyncTokensResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1e\x63oordinator/api/v1/token.proto\x12\x0e\x63oordinator.v1\x1a$coordinator/api/v1/token_types.proto\"T\n\x12\x43reateTokenRequest\x12*\n\x05token\x18\x01 \x01(\x0b\x32\x1b.coordinator.v1.CreateToken\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x15\n\x13\x43reateTokenResponse\"\x13\n\x11ListTokensRequest\";\n\x12ListTokensResponse\x12%\n\x06tokens\x18\x01 \x03(\x0b\x32\x15.coordinator.v1.Token\"6\n\x12RevokeTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x15\n\x13RevokeTokenResponse\")\n\x11SyncTokensRequest\x12\x14\n\x0cknown_digest\x18\x01 \x01(\x0c\"K\n\x12SyncTokensResponse\x12%\n\x06tokens\x18\x01 \x03(\x0b\x32\x15.coordinator.v1.Token\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x32\xf2\x02\n\x0cTokenService\x12V\n\x0b\x43reateToken\x12\".coordinator.v1.CreateTokenRequest\x1a#.coordinator.v1.CreateTokenResponse\x12X\n\nListTokens\x12!.coordinator.v1.ListTokensRequest\x1a\".coordinator.v1.ListTokensResponse\"\x03\x90\x02\x01\x12V\n\x0bRevokeToken\x12\".coordinator.v1.RevokeTokenRequest\x1a#.coordinator.v1.RevokeTokenResponse\x12X\n\nSyncTokens\x12!.coordinator.v1.SyncTokensRequest\x1a\".coordinator.v1.SyncTokensResponse\"\x03\x90\x02\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.token_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
+  _globals['_TOKENSERVICE'].methods_by_name['ListTokens']._loaded_options = None
+  _globals['_TOKENSERVICE'].methods_by_name['ListTokens']._serialized_options = b'\220\002\001'
+  _globals['_TOKENSERVICE'].methods_by_name['SyncTokens']._loaded_options = None
+  _globals['_TOKENSERVICE'].methods_by_name['SyncTokens']._serialized_options = b'\220\002\001'
   _globals['_CREATETOKENREQUEST']._serialized_start=88
   _globals['_CREATETOKENREQUEST']._serialized_end=172
   _globals['_CREATETOKENRESPONSE']._serialized_start=174
@@ -49,5 +53,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SYNCTOKENSRESPONSE']._serialized_start=401
   _globals['_SYNCTOKENSRESPONSE']._serialized_end=476
   _globals['_TOKENSERVICE']._serialized_start=479
-  _globals['_TOKENSERVICE']._serialized_end=839
+  _globals['_TOKENSERVICE']._serialized_end=849
 # @@protoc_insertion_point(module_scope)

@@ -17,6 +17,7 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc
+from coordinator.common.model.methods import method_of
 from coordinator.common.rpc.errors import error_of_detail
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.tls import attribution
@@ -92,9 +93,7 @@ class CallBatcher:
 @cache
 def _batchable_method(request: Descriptor) -> tuple[str, Any]:
     """Return the method name and response class for a request type, or ("", None) if it cannot be batched."""
-    services = request.file.services_by_name.values()
-    methods = [method for service in services for method in service.methods if method.input_type is request]
-    if "request_id" not in request.fields_by_name or len(methods) != 1:
+    method = method_of(request)
+    if method is None or "request_id" not in request.fields_by_name:
         return "", None
-    [method] = methods
     return f"/{method.containing_service.full_name}/{method.name}", GetMessageClass(method.output_type)

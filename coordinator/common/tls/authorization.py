@@ -11,6 +11,7 @@ from functools import cache
 
 from coordinator.common.feature_list import load_parts
 from coordinator.common.model.errors import Forbidden, Unauthenticated
+from coordinator.common.model.methods import is_read_method
 from coordinator.common.tls.certificates import WORKER_ROLES, Identity, Role
 
 READERS = frozenset({Role.OPERATOR, Role.READER, Role.SERVICE, Role.WORKER, Role.MASTER})
@@ -99,6 +100,10 @@ _AUDITED = (
     "SuspendUser",
     "ResumeUser",
     "ExportMasterFiles",
+    "ExportUsers",
+    "Backup",
+    "ReadOutput",
+    "CheckModels",
 )
 
 
@@ -117,10 +122,11 @@ def is_allowed(role: Role | None, method: str) -> bool:
 def is_audited(method: str) -> bool:
     """Return whether a method is an administrative change, or exports secrets. Refusals are audited for all methods."""
     name = method.rpartition("/")[2]
-    if name.startswith(("Get", "List")) or name == "ImportUsers":  # A restore is recorded once, by FinishRestore.
+    if name in _AUDITED:
+        return True
+    if is_read_method(method) or name == "ImportUsers":  # A restore is recorded once, by FinishRestore.
         return False
-    is_for_operators = allowed_roles().get(method, READERS) <= OPERATORS
-    return is_for_operators or name in _AUDITED
+    return allowed_roles().get(method, READERS) <= OPERATORS
 
 
 def check_served(server: Identity, method: str) -> None:
