@@ -27,7 +27,7 @@ from coordinator.common.console.progress import Progress, wait_until
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.discovery.consul_access import load_access
 from coordinator.common.discovery.consul_entries import Entry, parse_health, parse_service
-from coordinator.common.model.errors import ConfigError, Forbidden, IndefiniteError
+from coordinator.common.model.errors import ConfigError, Expired, Forbidden
 from coordinator.common.rpc.locator import quickstart_config, state_directory
 from coordinator.common.runtime.accounts import check_access, check_owner
 from coordinator.common.runtime.data_format import check_format
@@ -309,7 +309,7 @@ def _wait(pending: Callable[[], str | None], timeout_s: float, on_timeout: Calla
     def poll() -> str | None:
         try:
             return pending()
-        except IndefiniteError as error:
+        except Expired as error:
             return f"no response yet: {error}"
 
     with Progress() as progress:

@@ -133,7 +133,7 @@ def cli(
       clusterctl state scan alice         # list a user's keys
       clusterctl events --follow          # follow the event log
 
-    Exit status: 0 success, 1 refused or failed, 2 usage error, 3 cluster unreachable, 4 outcome unknown,
+    Exit status: 0 success, 1 refused or failed, 2 usage error, 3 cluster unreachable, 4 outcome of a change unknown,
     5 `deploy --dry-run` found that the deployment would be stopped.
     """
     session = context.obj

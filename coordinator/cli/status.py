@@ -19,7 +19,7 @@ from coordinator.common.console.formatting import local_time
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import RunnableGroup, Session, pass_session
 from coordinator.common.console.table import facts, paragraph
-from coordinator.common.model.errors import CoordinatorError, Expired, IndefiniteError, NoLeader, NotLeader, Overloaded
+from coordinator.common.model.errors import CoordinatorError, Expired, NoLeader, NotLeader, Overloaded
 from coordinator.common.model.formatting import format_names
 from coordinator.features.tasks.summary import PoolSummary, describe_incomplete
 
@@ -162,7 +162,7 @@ def _summarize(session: Session) -> int:
     client = session.client(ClusterClient)
     try:
         response, exit_status = client.status(), 0
-    except (NoLeader, NotLeader, Expired, Overloaded, IndefiniteError) as error:
+    except (NoLeader, NotLeader, Expired, Overloaded) as error:
         response, exit_status = client.status(stale=True), 1
         problems = [f"{error}; showing one master's view, which may be stale", *response.problems]
         response = replace(response, problems=problems, critical_problems=response.critical_problems + 1)

@@ -8,7 +8,8 @@
 can be imported from here. After a `DefiniteError` nothing has changed; after an `IndefiniteError` it may have.
 
 Besides the errors that it lists, any call can raise `InvalidRequest` for an invalid argument, `Forbidden` for a role
-that may not make it, and `Unreachable`, `NoLeader`, `Overloaded` or `TimedOut` when it gives up retrying.
+that may not make it, and `Unreachable`, `NoLeader`, `Overloaded` or `Expired` when it gives up retrying. A change
+that may have been applied raises `TimedOut` or `OutcomeUnknown` instead.
 """
 
 from coordinator.api import records

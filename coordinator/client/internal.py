@@ -10,11 +10,11 @@ from coordinator.api import records
 from coordinator.api.v1 import catalog_pb2, state_pb2, token_pb2
 from coordinator.api.v1.catalog_pb2_grpc import CatalogServiceStub
 from coordinator.api.v1.token_pb2_grpc import TokenServiceStub
-from coordinator.common.model.errors import CoordinatorError, OutcomeUnknown, TimedOut
+from coordinator.common.model.errors import CoordinatorError, Expired, OutcomeUnknown
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
-from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.masters import new_request_id
+from coordinator.common.rpc.outcomes import single_attempt
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.workers import WorkerLink
 
@@ -32,17 +32,20 @@ class AsyncInternalClient(Namespace):
         Raises:
             OutcomeUnknown: The export was interrupted. Discard its batches and start it again.
         """
+        request = state_pb2.ExportUsersRequest(from_hash=from_hash, accepts_gaps=True)
 
         async def start(link: WorkerLink, attempt_s: float) -> tuple[str, Any, state_pb2.ExportUsersResponse]:
-            stream = link.state.ExportUsers(state_pb2.ExportUsersRequest(from_hash=from_hash, accepts_gaps=True))
-            return link.address, stream, await _read_export(link.address, stream, attempt_s)
+            stream = link.state.ExportUsers(request)
+            return link.address, stream, await _read_export(link.address, request, stream, attempt_s)
 
         timeout_s = self._masters.timeout_s
-        address, stream, batch = await self._connection.state_calls.call_primary(from_hash, start, timeout_s)
+        address, stream, batch = await self._connection.state_calls.call_primary(
+            from_hash, start, timeout_s, request=request
+        )
         try:
             while batch:
                 yield batch
-                batch = await _read_export(address, stream, timeout_s)
+                batch = await _read_export(address, request, stream, timeout_s)
         except CoordinatorError as error:
             if may_retry(error):
                 raise OutcomeUnknown(f"export interrupted: {error}") from None
@@ -61,6 +64,7 @@ class AsyncInternalClient(Namespace):
             shard.lo,
             lambda link, attempt_s: link.state.ImportUsers(request, timeout=attempt_s),
             timeout_s or self._masters.timeout_s,
+            request=request,
         )
 
     async def register_app(self, request: catalog_pb2.RegisterAppRequest) -> None:
@@ -87,11 +91,11 @@ class InternalClient(BlockingNamespace[AsyncInternalClient]):
     sync_tokens = blocking(AsyncInternalClient.sync_tokens)
 
 
-async def _read_export(address: str, stream: Any, timeout_s: float) -> Any:
+async def _read_export(address: str, request: state_pb2.ExportUsersRequest, stream: Any, timeout_s: float) -> Any:
     """Return the next batch, or gRPC's falsy EOF at the end. A timeout cancels the stream."""
     try:
-        with translate_rpc_errors(address):
+        with single_attempt(address, request):
             async with asyncio.timeout(timeout_s):
                 return await stream.read()
     except TimeoutError:
-        raise TimedOut(f"worker at {address} sent nothing for {timeout_s:.1f} s") from None
+        raise Expired(f"worker at {address} sent nothing for {timeout_s:.1f} s") from None

@@ -444,7 +444,7 @@ class AsyncStateClient(Namespace):
             return await link.state.ListUsers(request, timeout=attempt_s)
 
         while True:
-            page = await self._calls.call_primary(request.from_hash, fetch, self._timeout_s(timeout_s))
+            page = await self._calls.call_primary(request.from_hash, fetch, self._timeout_s(timeout_s), request=request)
             for user in page.users:
                 yield user
             if not page.HasField("next"):

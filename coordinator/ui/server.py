@@ -18,7 +18,7 @@ from aiohttp.typedefs import Handler
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model import SystemClock
-from coordinator.common.model.errors import CoordinatorError, TaskNotFound, Unauthenticated
+from coordinator.common.model.errors import CoordinatorError, IndefiniteError, TaskNotFound, Unauthenticated
 from coordinator.common.runtime.http.listener import PUBLIC_PORT, HttpListener
 from coordinator.common.runtime.http.server import STOP_TIMEOUT_S
 from coordinator.common.tls import attribution, audit
@@ -128,7 +128,7 @@ class _Dashboard:
             if isinstance(error, Unauthenticated) and request.method != "POST":
                 raise web.HTTPSeeOther(f"/login?{urlencode({'next': request.raw_path})}") from None
             code, message = _HTTP_STATUS.get(error.grpc_status, 503), str(error)
-            if not error.DEFINITE:
+            if isinstance(error, IndefiniteError):
                 message += "; it may have been applied, so check before you try again"
         if request.method == "POST":
             return web.Response(status=code, text=message)

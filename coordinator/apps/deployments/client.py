@@ -12,8 +12,8 @@ from coordinator.api.v1.release_pb2_grpc import ReleaseServiceStub
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
-from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.masters import Masters
+from coordinator.common.rpc.outcomes import single_attempt
 from coordinator.common.rpc.workers import WorkerLink
 
 GRACE_S = 600.0
@@ -41,8 +41,9 @@ class AsyncDeploymentsClient(Namespace):
             Unreachable: The worker is not running.
         """
         link = await connect_worker(self._connection, worker_id)
-        with translate_rpc_errors(link.address):
-            app = await AppServiceStub(link.channel).GetApp(app_pb2.GetAppRequest(), timeout=WORKER_TIMEOUT_S)
+        request = app_pb2.GetAppRequest()
+        with single_attempt(link.address, request):
+            app = await AppServiceStub(link.channel).GetApp(request, timeout=WORKER_TIMEOUT_S)
         return from_proto(records.WorkerApp, app)
 
     async def reload(
@@ -68,7 +69,7 @@ class AsyncDeploymentsClient(Namespace):
         stream = AppServiceStub(link.channel).ReloadApp(request, timeout=timeout_s)
         link.streams += 1
         try:
-            with translate_rpc_errors(link.address):
+            with single_attempt(link.address, request):
                 async for progress in stream:
                     yield from_proto(records.ReloadProgress, progress)
         finally:

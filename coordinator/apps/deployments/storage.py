@@ -16,7 +16,7 @@ from coordinator.api.v1.app_pb2_grpc import AppServiceStub
 from coordinator.apps.deployments.archive import hash_of
 from coordinator.apps.deployments.history import SHORT_HASH_CHARS
 from coordinator.common.model.errors import CoordinatorError, CorruptData, RefusalReason, Refused, Unreachable
-from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.common.rpc.outcomes import single_attempt
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.layout import RELEASES_KEY
@@ -99,7 +99,7 @@ class ArchiveStorage:
         stream = AppServiceStub(link.channel).GetArchive(request, timeout=TRANSFER_TIMEOUT_S)
         link.streams += 1
         try:
-            with translate_rpc_errors(address):
+            with single_attempt(address, request):
                 parts = [part.data async for part in stream]
         finally:
             link.streams -= 1

@@ -185,6 +185,7 @@ class AsyncSchedulesClient(Namespace):
                 request, timeout=attempt_s, **attribution.call_options()
             ),
             self._masters.timeout_s,
+            request=request,
         )
 
 

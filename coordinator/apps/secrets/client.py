@@ -16,6 +16,7 @@ from coordinator.common.model.keys import key_hash
 from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 from coordinator.common.rpc.masters import new_request_id
+from coordinator.common.rpc.outcomes import after_change
 from coordinator.features.tasks.client import open_router
 
 REENCRYPTION_TIMEOUT_S = 300.0
@@ -78,12 +79,13 @@ class AsyncSecretsClient(Namespace):
         """Encrypt all users' secrets with a new key. Tasks can read them throughout. For operators.
 
         Raises:
-            Unreachable: A shard was unavailable for five minutes. Nothing is lost; call it again.
+            OutcomeUnknown: A shard was unavailable for five minutes. Nothing is lost; call it again.
         """
         request = RotateSecretsKeyRequest(request_id=new_request_id())
         created = await self._masters.call(lambda link: link.stub(KeyServiceStub).RotateSecretsKey, request)
         router = self._connection.shared(open_router)
-        responses = await router.reencrypt_secrets(created.key_number, REENCRYPTION_TIMEOUT_S)
+        with after_change(f"key {created.key_number} was created"):
+            responses = await router.reencrypt_secrets(created.key_number, REENCRYPTION_TIMEOUT_S)
         return KeyRotation(
             key_number=created.key_number,
             reencrypted=sum(each.reencrypted for each in responses),

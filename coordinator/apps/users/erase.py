@@ -23,7 +23,7 @@ from coordinator.common.model.errors import (
 )
 from coordinator.common.model.keys import GENERATION_KEY, key_hash
 from coordinator.common.rpc.connection import Connection
-from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.common.rpc.outcomes import single_attempt
 from coordinator.common.rpc.workers import WorkerLink
 from coordinator.common.tls import attribution
 from coordinator.features.quotas.client import AsyncQuotasClient
@@ -121,7 +121,7 @@ async def _erase_rows(connection: Connection, request: user_pb2.EraseUserRequest
     call, timeout_s = partial(_call, "EraseUser", request), max(connection.masters.timeout_s, CALL_S_MIN)
     while not response.generation:
         # Merged, because only the first answer has the problems of revocation.
-        response.MergeFrom(await connection.state_calls.call_primary(key_hash(user), call, timeout_s))
+        response.MergeFrom(await connection.state_calls.call_primary(key_hash(user), call, timeout_s, request=request))
     return response
 
 
@@ -156,7 +156,7 @@ async def _call_workers(connection: Connection, method: str, request: object) ->
             async with limit:
                 links = connection.instances if node.is_stateless else connection.workers
                 link = await links.connect(node.grpc_address, CONNECT_TIMEOUT_S)
-                with translate_rpc_errors(node.grpc_address):
+                with single_attempt(node.grpc_address, request):
                     return await _call(method, request, link, CACHE_TIMEOUT_S)
         except CoordinatorError as error:
             return error
@@ -173,7 +173,9 @@ async def _call_workers(connection: Connection, method: str, request: object) ->
 async def call_owner(connection: Connection, method: str, request: Any) -> None:
     """Call a method of UserService on the primary of `request.user`."""
     call = partial(_call, method, request)
-    await connection.state_calls.call_primary(key_hash(request.user), call, connection.masters.timeout_s)
+    await connection.state_calls.call_primary(
+        key_hash(request.user), call, connection.masters.timeout_s, request=request
+    )
 
 
 def _call(method: str, request: object, link: WorkerLink, timeout_s: float) -> Any:

@@ -20,15 +20,15 @@ from coordinator.apps.users.snapshot import export_user
 from coordinator.common.model.errors import (
     CoordinatorError,
     CorruptData,
+    Expired,
     InvalidRequest,
     RefusalReason,
     Refused,
-    TimedOut,
 )
 from coordinator.common.model.keys import key_hash
 from coordinator.common.model.log_rows import RowReader
 from coordinator.common.rpc.connection import Connection
-from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.common.rpc.outcomes import single_attempt
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.workers import WorkerLink
 from coordinator.features.blobs import layout
@@ -143,20 +143,24 @@ async def _records(
 
 
 async def _snapshot(connection: Connection, user: str) -> AsyncGenerator[ExportUserResponse, None]:
+    request = ExportUserRequest(user=user)
+
     async def read(address: str, stream: Any, timeout_s: float) -> Any:
         try:
-            with translate_rpc_errors(address):
+            with single_attempt(address, request):
                 async with asyncio.timeout(timeout_s):
                     return await stream.read()
         except TimeoutError:
-            raise TimedOut(f"worker at {address} sent nothing for {timeout_s:.1f} s; export the user again") from None
+            raise Expired(f"worker at {address} sent nothing for {timeout_s:.1f} s; export the user again") from None
 
     async def start(link: WorkerLink, attempt_s: float) -> tuple[str, Any, Any]:
-        stream = UserServiceStub(link.channel).ExportUser(ExportUserRequest(user=user))
+        stream = UserServiceStub(link.channel).ExportUser(request)
         return link.address, stream, await read(link.address, stream, attempt_s)
 
     timeout_s = connection.masters.timeout_s
-    address, stream, batch = await connection.state_calls.call_primary(key_hash(user), start, timeout_s)
+    address, stream, batch = await connection.state_calls.call_primary(
+        key_hash(user), start, timeout_s, request=request
+    )
     try:
         while isinstance(batch, ExportUserResponse):
             yield batch

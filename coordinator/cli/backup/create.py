@@ -19,7 +19,6 @@ from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.errors import (
     CoordinatorError,
     CorruptData,
-    IndefiniteError,
     InvalidRequest,
     OutcomeUnknown,
     RefusalReason,
@@ -58,11 +57,7 @@ def back_up_cluster(
     Raises:
         CoordinatorError: The masters or all shards are unavailable. An existing file at `path` is unchanged.
     """
-    try:
-        masters = b"".join(part.data for part in client.backup())
-    except IndefiniteError as error:
-        # A backup changes nothing in the cluster, so the outcome is never in doubt.
-        raise CoordinatorError(f"{path} was not written: {error}") from None
+    masters = b"".join(part.data for part in client.backup())
     if masters_only:
         return write_backup(path, lambda file: file.write(masters), recipients)
     decoded = decode_backup(masters, str(path))

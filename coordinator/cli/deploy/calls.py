@@ -15,8 +15,8 @@ from coordinator.apps.deployments.client import RELOAD_TIMEOUT_S, connect_worker
 from coordinator.apps.deployments.storage import ArchiveStorage
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.connection import Connection
-from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.masters import new_request_id
+from coordinator.common.rpc.outcomes import single_attempt
 
 if TYPE_CHECKING:
     from coordinator.api.v1.app_pb2_grpc import AppServiceAsyncStub
@@ -61,20 +61,22 @@ class DeployCalls:
 
     def try_on(self, worker_id: str, deployment: Deployment, timeout_s: float) -> TrialResult:
         """Have a worker start and check an uploaded release. Raises Refused if that fails."""
-        return self._call_worker(worker_id, lambda stub: stub.TryRelease(deployment, timeout=timeout_s))
+        return self._call_worker(worker_id, deployment, lambda stub: stub.TryRelease(deployment, timeout=timeout_s))
 
     def check_models(self, worker_id: str, models: Sequence[str]) -> str:
         """Have a worker try models with its app's settings and keys, and return the findings as JSON."""
         request = CheckModelsRequest(models=models)
-        response = self._call_worker(worker_id, lambda stub: stub.CheckModels(request, timeout=RELOAD_TIMEOUT_S))
+        response = self._call_worker(
+            worker_id, request, lambda stub: stub.CheckModels(request, timeout=RELOAD_TIMEOUT_S)
+        )
         return response.findings_json
 
-    def _call_worker(self, worker_id: str, send: Callable[[AppServiceAsyncStub], Awaitable[T]]) -> T:
+    def _call_worker(self, worker_id: str, request: object, send: Callable[[AppServiceAsyncStub], Awaitable[T]]) -> T:
         async def call() -> T:
             link = await connect_worker(self._connection, worker_id)
             link.streams += 1
             try:
-                with translate_rpc_errors(link.address):
+                with single_attempt(link.address, request):
                     return await send(AppServiceStub(link.channel))
             finally:
                 link.streams -= 1

@@ -29,13 +29,13 @@
     │   ├── NotPrimary            this worker is not the shard's primary; names the primary if known
     │   ├── TooFewReplicas        the shard has too few in-sync replicas to accept writes
     │   ├── VersionConflict       a key does not have the expected version
-    │   ├── Expired               the deadline passed before the request started
+    │   ├── Expired               a read got no answer, or the deadline passed before a change started
     │   ├── Overloaded            a queue is full
     │   │   └── TooBusy           a turn could not start soon enough
     │   └── Unreachable           the connection failed
     │       └── WorkerUnreachable the masters responded, but the worker with the data did not
-    ├── IndefiniteError           it may have been applied; retry only with the same request id
-    │   ├── OutcomeUnknown        the leader changed while the command was in flight
+    ├── IndefiniteError           a change may have been applied; retry only with the same request id
+    │   ├── OutcomeUnknown        an attempt's answer was lost, or only a part of the change is done
     │   └── TimedOut              no response before the deadline
     ├── TaskError                 a task finished without a result: TaskFailed, TaskCancelled or TaskExpired
     ├── ErasureIncomplete         a part of the cluster may still hold a user's data; erase the user again
@@ -289,7 +289,7 @@ class VersionConflict(DefiniteError):
 
 
 class Expired(DefiniteError):
-    """The deadline passed before the request started, so nothing was changed."""
+    """A read got no answer, or the deadline passed before a change started. Nothing was changed."""
 
     GRPC_STATUS = "DEADLINE_EXCEEDED"
 
@@ -320,13 +320,13 @@ class WorkerUnreachable(Unreachable):
 
 
 class IndefiniteError(CoordinatorError):
-    """The request may or may not have been applied."""
+    """A change may or may not have been applied. Reads never end this way (common/rpc/outcomes.py)."""
 
     GRPC_STATUS = "UNKNOWN"
 
 
 class OutcomeUnknown(IndefiniteError):
-    """The leader changed while the command was in flight."""
+    """The answer to an attempt was lost, as when the leader changes, or only a part of the change is done."""
 
     GRPC_STATUS = "UNKNOWN"
 

@@ -11,11 +11,11 @@ from coordinator.api.v1 import cluster_pb2
 from coordinator.common.model import Member
 from coordinator.common.model.clock import check_period
 from coordinator.common.model.codec import member_to_proto
-from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused, TimedOut
+from coordinator.common.model.errors import CoordinatorError, Expired, RefusalReason, Refused
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
-from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.masters import LINEARIZABLE, MasterLink, consistency, new_request_id
+from coordinator.common.rpc.outcomes import single_attempt
 from coordinator.common.rpc.retry import may_retry
 
 RECOVER_RETRIES = 3
@@ -43,8 +43,9 @@ class AsyncMastersClient(Namespace):
             Unreachable: The master cannot be reached.
         """
         link = await self._masters.connect(address, self._masters.timeout_s)
-        with translate_rpc_errors(address):
-            response = await link.cluster.GetMaster(cluster_pb2.GetMasterRequest(), timeout=self._masters.timeout_s)
+        request = cluster_pb2.GetMasterRequest()
+        with single_attempt(address, request):
+            response = await link.cluster.GetMaster(request, timeout=self._masters.timeout_s)
         return from_proto(records.Master, response.master)
 
     async def transfer(self, target_id: str = "", *, leader_id: str = "") -> records.TransferLeadershipResponse:
@@ -568,7 +569,7 @@ class AsyncAdminClient(Namespace):
         timeout_s = None if request.follow else self._masters.timeout_s
         stream = link.cluster.StreamEvents(request, timeout=timeout_s)
         try:
-            with translate_rpc_errors(link.address):
+            with single_attempt(link.address, request):
                 async for response in stream:
                     yield response
         finally:
@@ -580,13 +581,14 @@ class AsyncAdminClient(Namespace):
         A backup cannot be resumed: start again after any exception.
 
         Raises:
-            TimedOut: The next part did not arrive within the client's timeout.
+            Expired: The next part did not arrive within the client's timeout.
         """
         link = await self._masters.any()
-        stream = link.cluster.Backup(cluster_pb2.BackupRequest())
+        request = cluster_pb2.BackupRequest()
+        stream = link.cluster.Backup(request)
         parts = aiter(stream)
         try:
-            with translate_rpc_errors(link.address):
+            with single_attempt(link.address, request):
                 while True:
                     async with asyncio.timeout(self._masters.timeout_s):
                         part = await anext(parts, None)
@@ -594,7 +596,7 @@ class AsyncAdminClient(Namespace):
                         return
                     yield from_proto(records.BackupResponse, part)
         except TimeoutError:
-            raise TimedOut(f"master {link.address} sent nothing for {self._masters.timeout_s:g} s") from None
+            raise Expired(f"master {link.address} sent nothing for {self._masters.timeout_s:g} s") from None
         finally:
             stream.cancel()
 

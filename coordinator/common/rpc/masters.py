@@ -27,6 +27,7 @@ from coordinator.common.model.errors import (
     InvalidRequest,
     NoLeader,
     NotLeader,
+    OutcomeUnknown,
     Overloaded,
     TimedOut,
     Unreachable,
@@ -36,6 +37,7 @@ from coordinator.common.rpc.channels import FAILED_IDLE_S, channel_options, rele
 from coordinator.common.rpc.digests import LeaderDigests
 from coordinator.common.rpc.errors import CLOSED, translate_rpc_errors
 from coordinator.common.rpc.forks import check_not_forked
+from coordinator.common.rpc.outcomes import CallOutcome
 from coordinator.common.rpc.retry import WAIT_S_FIRST, WAIT_S_MAX, RetryBudget, can_wait, may_retry
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
@@ -142,15 +144,16 @@ class Masters:
     ) -> Response:
         """Return the first successful response from any master.
 
-        The request may be sent more than once, so it must be read-only or carry a request ID.
+        The request may be sent more than once, so it must be read-only, idempotent or carry a request ID.
 
         Raises:
             Unreachable: No master accepted a connection.
             CoordinatorError: A master's non-retryable error, or the most informative error once retries run out.
+                It is indefinite if the call is a change and any attempt may have been applied (outcomes.py).
         """
         loop = asyncio.get_running_loop()
         bound_s = self.timeout_s if timeout_s is None else timeout_s
-        attempts = CallAttempts(self, loop.time(), bound_s, is_mutation=hasattr(request, "request_id"))
+        attempts = CallAttempts(self, loop.time(), bound_s, CallOutcome(request))
         while True:
             address = attempts.next_address()
             try:
@@ -226,9 +229,9 @@ class Masters:
 class CallAttempts:
     """The retry state of one call to the masters."""
 
-    def __init__(self, masters: Masters, now_s: float, timeout_s: float, *, is_mutation: bool) -> None:
+    def __init__(self, masters: Masters, now_s: float, timeout_s: float, outcome: CallOutcome) -> None:
         self._masters = masters
-        self._is_mutation = is_mutation
+        self._outcome = outcome
         self._started_at_s = now_s
         self._deadline_s = now_s + timeout_s
         self._timeout_s = timeout_s
@@ -239,6 +242,7 @@ class CallAttempts:
         """The leader address from the last response."""
         self._best_error: CoordinatorError | None = None
         """The most informative error so far, or None if no master has been reached."""
+        self._last_error: CoordinatorError | None = None
         self._cause: CoordinatorError | None = None
         """The latest error in which a master said why it cannot serve the call."""
 
@@ -262,8 +266,9 @@ class CallAttempts:
 
     async def failed(self, address: str, error: CoordinatorError) -> None:
         """Record a failure and wait until the next attempt is due. Raise the final error if there is none."""
+        self._outcome.record(error)
         if not may_retry(error):
-            raise error
+            raise self._outcome.final(error)
         loop = asyncio.get_running_loop()
         self._remember(error)
         if isinstance(error, NotLeader) and error.leader_address not in ("", address):
@@ -290,22 +295,25 @@ class CallAttempts:
         return can_wait(wait_s, self.time_left_s(now_s), self._timeout_s)
 
     def _remember(self, error: CoordinatorError) -> None:
-        """Record an error. A write's indefinite outcome is never replaced by a later error."""
+        self._last_error = error
         if isinstance(error, Expired) and self._best_error is not None:
             return  # The last attempt often has too little time left. An earlier error names the cause.
         if isinstance(error, NoLeader | Overloaded):
             self._cause = error
-        is_indefinite = self._is_mutation and self._best_error is not None and not self._best_error.DEFINITE
-        if not isinstance(error, Unreachable) and not is_indefinite:
+        if not isinstance(error, Unreachable):
             self._best_error = error
 
     def _final(self) -> CoordinatorError:
+        return self._outcome.final(self._most_informative_error())
+
+    def _most_informative_error(self) -> CoordinatorError:
         tried = ", ".join(self._masters.addresses)
-        if self._best_error is None:
+        has_gone_away = isinstance(self._best_error, OutcomeUnknown) and isinstance(self._last_error, Unreachable)
+        if self._best_error is None or has_gone_away:
             return Unreachable(f"no master is reachable; tried {tried}")
         if not isinstance(self._best_error, TimedOut):
             return self._best_error
-        if self._cause is not None and not self._is_mutation:
+        if self._cause is not None and self._outcome.is_read:
             return self._cause
         cause = f"; another attempt failed: {self._cause}" if self._cause else ""
         return TimedOut(f"timed out after {self._timeout_s:g} s; tried {tried}{cause}")

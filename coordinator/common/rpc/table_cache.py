@@ -20,7 +20,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from coordinator.common.model.errors import CoordinatorError, Expired, OutcomeUnknown, TimedOut
+from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.digests import LeaderDigests
 from coordinator.common.rpc.masters import LINEARIZABLE, STALE, Consistency, Masters
 from coordinator.common.rpc.retry import may_retry
@@ -136,9 +136,7 @@ async def read_or_stale(
         The response, and whether it is stale.
 
     Raises:
-        Expired: No master answered. That is definite: a read changes nothing, and the request that needs the table has
-            not been sent.
-        CoordinatorError: Any other error of `Masters.call`.
+        CoordinatorError: Any error of `Masters.call`.
     """
     try:
         return await read(LINEARIZABLE, LEADER_TIMEOUT_S), False
@@ -146,7 +144,4 @@ async def read_or_stale(
         if not may_retry(error):
             raise
     timeout_s = max(STALE_TIMEOUT_S, masters.timeout_s) if is_first else STALE_TIMEOUT_S
-    try:
-        return await read(STALE, timeout_s), True
-    except (TimedOut, OutcomeUnknown) as error:
-        raise Expired(f"no master answered: {error}") from None
+    return await read(STALE, timeout_s), True

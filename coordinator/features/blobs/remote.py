@@ -107,4 +107,4 @@ class RemoteBlobs:
         request.user = self.user
         owner = owner_of(self.user, request.id) if hasattr(request, "id") else self.user
         check_key(owner, "user")
-        return await self.calls.call_primary(key_hash(owner), attempt, self.timeout_s)
+        return await self.calls.call_primary(key_hash(owner), attempt, self.timeout_s, request=request)

@@ -10,7 +10,7 @@ from coordinator.api import records
 from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import launch_pb2
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused, Unreachable, WorkerUnreachable
-from coordinator.common.rpc.errors import translate_rpc_errors
+from coordinator.common.rpc.outcomes import single_attempt
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.workers import WorkerLinks
 
@@ -100,7 +100,7 @@ class RunOutputReader:
         link.streams += 1
         stream = link.launches.ReadOutput(request, timeout=None if request.follow else self._timeout_s)
         try:
-            with translate_rpc_errors(link.address):
+            with single_attempt(link.address, request):
                 async for chunk in stream:
                     yield from_proto(records.ReadOutputResponse, chunk)
         finally:

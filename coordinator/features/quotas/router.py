@@ -68,6 +68,7 @@ class LedgerRouter:
             key_hash(LEDGER_KEY),
             lambda link, attempt_s: getattr(link.quotas, method)(request, timeout=attempt_s),
             timeout_s or self._timeout_s,
+            request=request,
         )
 
     async def reserve(self, request: ReserveQuota) -> QuotaDecision:
@@ -132,7 +133,7 @@ class LedgerRouter:
             attempts += 1
             return await link.quotas.ApplyQuota(request, timeout=timeout_s)
 
-        response = await self._calls.call_primary(key_hash(LEDGER_KEY), attempt, self._timeout_s)
+        response = await self._calls.call_primary(key_hash(LEDGER_KEY), attempt, self._timeout_s, request=request)
         for queued, decision in zip(batch, response.decisions, strict=True):
             if not decision.HasField("error"):
                 queued.resolve(decision)

@@ -20,6 +20,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError, NoLeader, NotLeader, OutcomeUnknown, Unreachable
 from coordinator.common.rpc.channels import channel_options
 from coordinator.common.rpc.errors import error_of
+from coordinator.common.rpc.outcomes import CallOutcome
 from coordinator.common.tls.credentials import Credentials, open_channel
 from coordinator.core.serving import Call
 from coordinator.server.rpc.context import LEADER_POLL_S, LEADER_WAIT_S, MasterContext, time_left_s
@@ -102,14 +103,14 @@ class Forwarder:
         Raises:
             NoLeader: No leader responded within the deadline or LEADER_WAIT_S, whichever is shorter.
             NotLeader: The call was forwarded to this master, which is not the leader.
-            OutcomeUnknown: Replaces the errors above if an earlier leader may have applied the change.
+            OutcomeUnknown: Replaces every definite error if an earlier leader may have applied the change.
         """
-        unknown: list[str] = []
+        outcome = CallOutcome(request)
         try:
-            return await self._route_with_retries(call, handle_locally, method, request, unknown)
-        except (NotLeader, NoLeader, Unreachable) as error:
-            if unknown and "request_id" in request.DESCRIPTOR.fields_by_name:
-                raise OutcomeUnknown(f"leader {unknown[-1]} may have applied it; then: {error}") from None
+            return await self._route_with_retries(call, handle_locally, method, request, outcome)
+        except CoordinatorError as error:
+            if outcome.is_in_doubt:
+                raise outcome.final(error) from None
             raise
 
     async def _route_with_retries(
@@ -118,9 +119,9 @@ class Forwarder:
         handle_locally: Callable[[], Awaitable[Response]],
         method: str,
         request: Any,
-        unknown: list[str],
+        outcome: CallOutcome,
     ) -> Response:
-        """Retry until a leader responds. Append to `unknown` each leader whose attempt had an indefinite outcome."""
+        """Retry until a leader responds. Record each failed attempt in `outcome`."""
         raft = self._master.raft
         sender = _sender(call)
         if sender and not raft.is_leader:
@@ -139,9 +140,8 @@ class Forwarder:
             try:
                 response: Response = await self._call_leader(leader_id, method, request, call)
             except (NotLeader, NoLeader, Unreachable, OutcomeUnknown) as error:
-                # Retrying is safe, because forwarded calls are read-only or have a request id.
-                if not error.DEFINITE:
-                    unknown.append(leader_id)
+                # Retrying is safe, because forwarded calls are read-only, idempotent or have a request id.
+                outcome.record(error)
                 if loop.time() >= deadline_s:
                     raise NoLeader(f"{self._master.self_id} got no response from leader {leader_id}: {error}") from None
                 await asyncio.sleep(LEADER_POLL_S)

@@ -17,6 +17,7 @@ from coordinator.common.config.loader import validate, with_masters
 from coordinator.common.model import AdmittedMaster
 from coordinator.common.model.codec import member_from_proto
 from coordinator.common.model.errors import ConfigError, InvalidRequest, Overloaded, RefusalReason, Refused
+from coordinator.common.rpc.outcomes import after_change
 from coordinator.common.runtime.build import build_version
 from coordinator.common.tls.certificates import Role
 from coordinator.core.machine.backup import encode_backup
@@ -69,7 +70,10 @@ class ClusterMasters:
             if len(self._master.config.masters) == 1:
                 raise Refused(RefusalReason.PRECONDITION, f"cannot transfer leadership: {self_id} is the only master")
             await self._transfer_with_retries(request.target_id or None)
-        leader_id = await self._master.wait_for_leader(time_left_s(context))
+            with after_change(f"{self_id} has stepped down"):
+                leader_id = await self._master.wait_for_leader(time_left_s(context))
+        else:
+            leader_id = await self._master.wait_for_leader(time_left_s(context))
         return cluster_pb2.TransferLeadershipResponse(leader_id=leader_id, term=raft.term)
 
     async def _transfer_with_retries(self, target_id: str | None) -> None:
@@ -109,7 +113,8 @@ class ClusterMasters:
         async def handle_locally() -> cluster_pb2.RemoveMasterResponse:
             await self._parts.driver.membership.remove(request.master_id)
             revocation = Revocation(role=Role.MASTER.value, id=request.master_id)
-            await self._master.submit(command_pb2.Command(revoke_certificates=revocation), "", context)
+            with after_change(f"{request.master_id} is no longer a member, but its certificate is not revoked yet"):
+                await self._master.submit(command_pb2.Command(revoke_certificates=revocation), "", context)
             return cluster_pb2.RemoveMasterResponse()
 
         return await self._parts.forwarder.answer(context, handle_locally, "RemoveMaster", request)

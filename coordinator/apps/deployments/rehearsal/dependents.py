@@ -70,6 +70,7 @@ class _Reader:
                 request.first_hash,
                 lambda link, attempt_s: link.schedules.CountSchedules(request, timeout=attempt_s),
                 page_timeout_s,
+                request=request,
             )
 
         return self._thread.run(count_schedules(read_page, tasks, planned))

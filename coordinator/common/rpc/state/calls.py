@@ -12,8 +12,8 @@ A silent worker may only be cut off from this client, so an attempt is also aban
 Attempts in flight are limited (windows.py). One that a worker rejects as overloaded keeps its slot for the worker's
 retry hint, which slows the whole client down.
 
-After a write attempt with an unknown outcome, a later definite error is reported as definite only if it also rules out
-the earlier attempt, which may still be in flight.
+outcomes.py decides whether the final error is definite. The one exception is a version conflict that also rules out
+every earlier attempt.
 """
 
 from __future__ import annotations
@@ -29,19 +29,17 @@ from coordinator.api.v1 import state_pb2
 from coordinator.common.model.errors import (
     CoordinatorError,
     Expired,
-    Forbidden,
     IndefiniteError,
-    InvalidRequest,
     NotPrimary,
     OutcomeUnknown,
     Overloaded,
     TimedOut,
-    Unauthenticated,
     Unreachable,
     VersionConflict,
 )
 from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.masters import Masters
+from coordinator.common.rpc.outcomes import CallOutcome
 from coordinator.common.rpc.retry import WAIT_S_FIRST, RetryBudget, can_wait, may_retry
 from coordinator.common.rpc.shard_map import ShardMapCache, ShardTable, Target
 from coordinator.common.rpc.state.types import Message
@@ -71,8 +69,7 @@ class Attempts:
 
     def __init__(self, message: Any) -> None:
         self._message = message
-        self._is_write = isinstance(message, state_pb2.WriteRequest)
-        self._indefinite_error: CoordinatorError | None = None
+        self._outcome = CallOutcome(message)
         self._last: CoordinatorError | None = None
         self._count = 0
         self.hint = ""
@@ -87,8 +84,7 @@ class Attempts:
         self.hint = ""
         if isinstance(error, NotPrimary) and error.primary_address != address:
             self.hint = error.primary_address
-        if self._is_write and not error.DEFINITE:
-            self._indefinite_error = error
+        self._outcome.record(error)
         # An earlier error from a worker is more informative than a connection failure or timeout.
         if self._last is None or not isinstance(error, Unreachable | TimedOut):
             self._last = error
@@ -101,25 +97,20 @@ class Attempts:
 
     def final(self) -> CoordinatorError:
         """Return the error to report to the caller."""
-        last = self._last or TimedOut("timed out before the first attempt")
+        last = self._last or Expired("timed out before the first attempt")
         if isinstance(last, Unreachable):  # To callers, Unreachable means that no master is reachable.
             last = NotPrimary(f"{last}, and the shard has no other primary yet; see `clusterctl nodes list`")
-        if self._indefinite_error is None or not last.DEFINITE or self._is_certain(last):
-            return last
-        return OutcomeUnknown(f"{self._indefinite_error}; the retry also failed: {last}")
+        return last if self._is_certain(last) else self._outcome.final(last)
 
     def _is_certain(self, error: CoordinatorError) -> bool:
         """Return whether the error proves that no earlier attempt was or will be applied.
 
-        An applied attempt would have been recognized by its request ID. An attempt in flight is evaluated later: an
-        invalid request stays invalid, and an old version never returns. But a key may be deleted and space may be
-        freed.
+        An applied attempt would have been recognized by its request ID. An attempt in flight is evaluated later, and an
+        old version never returns. But a key may be deleted, so version 0 can.
         """
-        if isinstance(error, VersionConflict):
-            return all(
-                mutation.expected_version != 0 for mutation in self._message.mutations if _is_conditional(mutation)
-            )
-        return isinstance(error, InvalidRequest | Forbidden | Unauthenticated)
+        if not isinstance(error, VersionConflict) or not isinstance(self._message, state_pb2.WriteRequest):
+            return False
+        return all(mutation.expected_version != 0 for mutation in self._message.mutations if _is_conditional(mutation))
 
 
 def _is_conditional(mutation: state_pb2.Mutation) -> bool:
@@ -265,13 +256,19 @@ class StateCalls:
             table = await self.next_table(clock, attempts, table)
 
     async def call_primary(
-        self, key_hash: int, attempt: Callable[[WorkerLink, float], Awaitable[Response]], timeout_s: float
+        self,
+        key_hash: int,
+        attempt: Callable[[WorkerLink, float], Awaitable[Response]],
+        timeout_s: float,
+        *,
+        request: Any,
     ) -> Response:
         """Run the idempotent `attempt(link, timeout_s)` on the primary for a key hash, with retries.
 
-        An attempt is cancelled if it is still unanswered when the primary changes.
+        `request` is the message that `attempt` sends, which tells a read from a change. An attempt is cancelled if it
+        is still unanswered when the primary changes.
         """
-        clock, attempts = self.clock(timeout_s), Attempts(None)
+        clock, attempts = self.clock(timeout_s), Attempts(request)
         table = await self.map.table(timeout_s)
         while True:
             address = ""

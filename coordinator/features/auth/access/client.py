@@ -16,6 +16,7 @@ from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.masters import STALE, Masters, new_request_id
+from coordinator.common.rpc.outcomes import single_attempt
 
 DAEMON_TIMEOUT_S = 3.0
 
@@ -113,7 +114,7 @@ class AsyncAccessClient(Namespace):
             pool = pools[name.partition("/")[0]]
             try:
                 link = await pool.connect(address, DAEMON_TIMEOUT_S)
-                with translate_rpc_errors(address):
+                with single_attempt(address, request):
                     response = await getattr(stub(link.channel), method)(request, timeout=DAEMON_TIMEOUT_S)
                 return from_proto(getattr(records, f"{method}Response"), response)
             except CoordinatorError as error:

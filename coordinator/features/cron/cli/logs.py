@@ -11,7 +11,7 @@ from coordinator.common.console.formatting import local_time
 from coordinator.common.console.output import RawOutput, echo, join_lines, json_text, yaml_text
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.times import MOMENT
-from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused, TimedOut, Unreachable
+from coordinator.common.model.errors import CoordinatorError, Expired, RefusalReason, Refused, Unreachable
 from coordinator.features.cron.cli.completion import JOB
 from coordinator.features.cron.client import CronClient
 
@@ -95,7 +95,7 @@ def logs(session: Session, job: str, at: int | None, attempt: int | None, follow
     try:
         for chunk in chunks:
             printer.show(chunk)
-    except (Refused, Unreachable, TimedOut) as error:
+    except (Refused, Unreachable, Expired) as error:
         if printer.has_printed or not launch.output or attempt not in (None, launch.attempt):
             raise
         _show_tail(printer, launch, error)

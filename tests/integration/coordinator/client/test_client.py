@@ -130,17 +130,17 @@ async def test_pending_call_fails_when_the_client_is_closed() -> None:
         waiting = asyncio.create_task(client.status())
         await has_come.wait()
         await client.close()
-        with pytest.raises(errors.IndefiniteError, match="was closed"):
+        with pytest.raises(errors.DefiniteError, match="was closed"):
             await waiting
     assert len(hanging.requests) == 1
 
 
 async def test_call_times_out_and_names_the_masters_tried() -> None:
-    """If all masters hang, the call raises TimedOut at its timeout."""
+    """If all masters hang, a read raises Expired at its timeout."""
     async with masters(always(None)) as (hanging,):
         async with AsyncClusterClient([hanging.address], timeout_s=0.5) as client:
             began_s = time.monotonic()
-            with pytest.raises(TimedOut, match=hanging.address):
+            with pytest.raises(errors.Expired, match=hanging.address):
                 await client.status()
     assert time.monotonic() - began_s > 0.3
 

@@ -412,7 +412,7 @@ def doubtful(request: Any, *failures: CoordinatorError) -> CoordinatorError:
     [
         (None, errors.NotPrimary("elsewhere"), OutcomeUnknown),
         (None, Refused(errors.RefusalReason.PRECONDITION, "full"), OutcomeUnknown),
-        (None, InvalidRequest("faulty"), InvalidRequest),
+        (None, InvalidRequest("faulty"), OutcomeUnknown),
         (4, VersionConflict("other"), VersionConflict),
         (0, VersionConflict("other"), OutcomeUnknown),
         (None, errors.TimedOut("late"), OutcomeUnknown),

@@ -37,7 +37,7 @@ class Ledger:
         self.error = None
         await asyncio.sleep(2 * TIMEOUT_S)
 
-    async def _call_primary(self, key_hash: int, attempt: Callable[..., Any], timeout_s: float) -> Any:
+    async def _call_primary(self, key_hash: int, attempt: Callable[..., Any], timeout_s: float, request: Any) -> Any:
         error = self.error
         if error:
             await asyncio.sleep(timeout_s)

@@ -32,7 +32,7 @@ class Worker:
         calls = Mock(call_primary=self._call, map=Mock(table=AsyncMock(return_value=MagicMock())))
         self.router = TaskRouter(Mock(timeout_s=5), calls)
 
-    async def _call(self, place: int, attempt: Callable[..., Awaitable[Any]], timeout_s: float) -> Any:
+    async def _call(self, place: int, attempt: Callable[..., Awaitable[Any]], timeout_s: float, request: Any) -> Any:
         return await attempt(Mock(tasks=Mock(SubmitTasks=self._submit, ScreenTurns=self._screen)), timeout_s)
 
     async def _submit(self, request: task_pb2.SubmitTasksRequest, **_: float) -> task_pb2.SubmitTasksResponse:

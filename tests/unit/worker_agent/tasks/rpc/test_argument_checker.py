@@ -80,7 +80,7 @@ async def test_other_users_pass_a_deferred_submission() -> None:
         return SubmitTasksResponse(outcomes=[outcome or SubmitOutcome(id=task.id) for task, outcome in pairs])
 
     link = SimpleNamespace(address="w1", is_bypassed=False, tasks=SimpleNamespace(SubmitTasks=submit_tasks))
-    calls: Any = SimpleNamespace(call_primary=lambda _, attempt, timeout_s: attempt(link, timeout_s))
+    calls: Any = SimpleNamespace(call_primary=lambda _, attempt, timeout_s, request: attempt(link, timeout_s))
     calls.map = SimpleNamespace(table=lambda _: asyncio.sleep(0, ()))
     masters: Any = SimpleNamespace(timeout_s=10, digests=None)
     router = TaskRouter(masters, calls)
