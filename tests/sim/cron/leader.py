@@ -275,7 +275,10 @@ class Leader:
             known = self._specs[id(spec)] = (spec, job_spec_to_proto(spec))
         order = session_pb2.LaunchDispatch(
             launch=types_pb2.Launch(
-                job_id=launch.job_id, scheduled_at_unix_ms=launch.scheduled_at_ms, attempt=launch.attempt
+                job_id=launch.job_id,
+                scheduled_at_unix_ms=launch.scheduled_at_ms,
+                attempt=launch.attempt,
+                timeout_without_lease_s=launch.timeout_without_lease_s,
             ),
             spec=known[1],
             start_in_ms=action.start_in_ms,

@@ -74,6 +74,8 @@ from worker_agent.common.process.watchdog import Watchdog
 
 _log = logging.getLogger(__name__)
 SHUTDOWN_REASON = "the worker agent is shutting down"
+TASK_RESULT_WAIT_S = 1.0
+"""How long a shutdown waits for the result of a job's task, which may have just ended. A later attempt finds it too."""
 REPORTED_OUTPUT_BYTES = 1_024
 """The tail of a run's output that the masters store in the history."""
 
@@ -116,8 +118,11 @@ class CronRun:
     @property
     def needs_lease(self) -> bool:
         """Whether the end of the lease ends the run."""
+        allowed_s = self.dispatch.launch.timeout_without_lease_s
+        if self.is_pending or not allowed_s:
+            return True
         # If the job was edited before the dispatch, its timeout can be longer than the leader would wait.
-        return self.is_pending or self.dispatch.spec.timeout_s > self.dispatch.launch.timeout_without_lease_s
+        return self.dispatch.spec.timeout_s > allowed_s
 
     async def wait_until_due(self, clock: Clock) -> None:
         """Wait until the start time or a stop request."""
@@ -404,24 +409,31 @@ class Launcher:
             self._require_results().mark_acked(token)
 
     async def drain(self, grace_s: float) -> None:
-        """Begin a shutdown: decline every launch that has not started, and wait up to `grace_s` for the others."""
+        """Begin a shutdown: decline every launch that has not started, and wait up to `grace_s` for the processes.
+
+        A launch that waits for a task does not delay it. That task may not even run before the worker is back.
+        """
         self.is_draining = True
-        for run in self._runs.values():
-            if run.is_pending:
-                run.abandon(SHUTDOWN_REASON, 0.0)
-        if self._tasks:
-            await asyncio.wait(set(self._tasks.values()), timeout=grace_s)
+        self._decline_pending()
+        runs = {token: self._runs[token] for token in self._tasks}
+        awaited = {self._tasks[token] for token, run in runs.items() if run.is_pending or not run.dispatch.spec.task}
+        if awaited:
+            await asyncio.wait(awaited, timeout=grace_s)
 
     async def stop_all(self, grace_s: float | None = None) -> None:
         """Stop the runs for a shutdown, and wait until their results are reported. They get `grace_s` to exit."""
+        self._decline_pending()
         for run in self._runs.values():
-            if run.is_pending:
-                run.abandon(SHUTDOWN_REASON, 0.0)
-            else:
+            if not run.is_pending:
                 run.is_shut_down = True
                 run.stop_within(self._settings.stop_grace_s if grace_s is None else grace_s)
         if self._tasks:
             await asyncio.wait(set(self._tasks.values()))
+
+    def _decline_pending(self) -> None:
+        for run in self._runs.values():
+            if run.is_pending:
+                run.abandon(SHUTDOWN_REASON, 0.0)
 
     async def stop(self, grace_s: float | None = None) -> None:
         """Stop accepting dispatches, stop all runs and close the journal."""
@@ -527,6 +539,8 @@ class Launcher:
         stopped = asyncio.create_task(run.stop.wait())
         try:
             await asyncio.wait({task.outcome, stopped}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            if run.is_shut_down:
+                await asyncio.wait({task.outcome}, timeout=min(run.grace_s, TASK_RESULT_WAIT_S))
             if task.outcome.done():
                 report.state, report.reason = task.outcome.result()
             elif run.is_shut_down and not run.cancelled:

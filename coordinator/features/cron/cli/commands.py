@@ -156,6 +156,8 @@ def cancel(session: Session, job: str, at: int | None, reason: str) -> None:
     A run is asked to stop, then killed if it does not exit. `cron history` shows when it has ended. A launch that is
     not yet due is cancelled only if --at selects it. Use `cron pause` to prevent future launches.
 
+    A run whose worker is down cannot be stopped. It ends at its timeout, or when that worker returns or is removed.
+
     \b
     Examples:
       clusterctl cron cancel nightly_report

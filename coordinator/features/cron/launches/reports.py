@@ -38,8 +38,12 @@ class Report:
     @property
     def is_end(self) -> bool:
         """Whether an accepted attempt finished, freeing its worker slot."""
-        was_shut_down = self.message.state == types_pb2.LAUNCH_STATE_LOST and self.message.started_unix_ms != 0
-        return self.message.state in FINAL_STATES or was_shut_down
+        return self.message.state in FINAL_STATES or self.was_shut_down
+
+    @property
+    def was_shut_down(self) -> bool:
+        """Whether a shutdown stopped the attempt. Unlike other losses, the worker then knows its start and its end."""
+        return self.message.state == types_pb2.LAUNCH_STATE_LOST and self.message.started_unix_ms != 0
 
     @property
     def is_final(self) -> bool:
@@ -54,7 +58,7 @@ class Report:
     @property
     def is_loss(self) -> bool:
         """Whether the attempt ended with an unknown outcome."""
-        return self.message.state == types_pb2.LAUNCH_STATE_LOST and not self.is_end
+        return self.message.state == types_pb2.LAUNCH_STATE_LOST and not self.was_shut_down
 
 
 def never_starts(launch: Launch, report: Report) -> bool:

@@ -8,9 +8,9 @@
     FAILED, TIMED_OUT                          ends    ends              after backoff
     SUCCEEDED, CANCELLED                       ends    ends              ends
 
-A cancelled launch is never retried, and no launch exceeds `attempts_max`. The exception is a launch that was waiting
-for its task when its worker shut down. The task goes on, so the launch is always continued: the next attempt only waits
-for that same task.
+A cancelled launch is never retried, and no launch exceeds `attempts_max`. The exception is a launch whose task
+outlives its worker. It is always continued, because the next attempt only waits for that same task, and ending the
+launch would let the job overlap itself.
 
 The backoff after the n-th counted attempt is `retry_backoff_s * 2**(n-1)`, at most `retry_backoff_s_max`, times 0.9
 to 1.1 to spread out jobs that failed together. The factor is a hash of the launch token, so all leaders agree on it.
@@ -37,11 +37,15 @@ def survives_loss(spec: CronJobSpec) -> bool:
     return spec.retry is not RetryPolicy.NEVER and spec.attempts_max > 1
 
 
+def waits_for_task(spec: CronJobSpec, launch: Launch) -> bool:
+    """Return whether the launch's work is a task, which goes on whatever happens to the worker that waits for it."""
+    return bool(spec.task) and not spec.fan_out and not launch.cancel_reason
+
+
 def should_retry_result(spec: CronJobSpec, launch: Launch, state: LaunchState) -> bool:
     """Return whether to retry an attempt that ended in `state`."""
     if state is LaunchState.LOST:
-        waits_for_task = bool(spec.task) and not spec.fan_out and not launch.cancel_reason
-        return waits_for_task or should_retry_loss(spec, launch)
+        return waits_for_task(spec, launch) or should_retry_loss(spec, launch)
     return spec.retry is RetryPolicy.ON_FAILURE and state in _FAILURES and _has_attempts_left(spec, launch)
 
 

@@ -31,8 +31,11 @@ class TrackedAttempt:
     """
     is_undelivered: bool = False
     """True if the worker has been disconnected since this attempt was committed, so it cannot have started it."""
-    started_by: Monotonic | None = None
+    latest_start_at: Monotonic | None = None
     """When this leader learned that the attempt has started, or that its worker is down and can no longer start it."""
+    was_worker_down: bool = False
+    """True if the worker has been down and has not listed the attempt since. The attempt is then not dispatched again:
+    the worker may have lost its journal with its disk, and would start it twice."""
     stop_sent_at: Monotonic | None = None
     """When a stop was last sent in the worker's current session, or None."""
     report: Report | None = None
@@ -48,6 +51,19 @@ class TrackedAttempt:
     def has_final_report(self) -> bool:
         """Whether the attempt's final report has arrived."""
         return any(report is not None and report.is_final for report in (self.report, self.proposed))
+
+    def note_progress(self, launch: Launch, node: Node | None, now: Monotonic) -> None:
+        """Record that the attempt has started, or that its worker is down. `node` is None if that was removed."""
+        if is_gone(node):
+            self.was_worker_down = True
+        if self.latest_start_at is None and (launch.state is LaunchState.RUNNING or is_gone(node)):
+            self.latest_start_at = now
+
+    def note_listed(self, launch: Launch) -> None:
+        """Record that the worker has reconnected and knows the attempt."""
+        self.was_worker_down = False
+        if launch.state is LaunchState.COMMITTED:
+            self.latest_start_at = None  # It has a lease again, so it may start the attempt yet.
 
     def carry_over(self, now: Monotonic, successor: TrackedAttempt, before: Launch, after: Launch) -> None:
         """Copy `unfit` and the start deadline to `successor`, the launch's next tracking record, unless an attempt ran.
@@ -74,9 +90,9 @@ def may_run_until(launch: Launch, tracked: TrackedAttempt, node: Node | None, le
     has_failed = node is not None and node.state is NodeState.DOWN and not node.stopped_ms
     if not has_failed or not launch.timeout_without_lease_s or tracked.is_undelivered:
         return None
-    assert tracked.started_by is not None
+    assert tracked.latest_start_at is not None
     # Stopping a run without a lease takes at most a quarter of `lease_s`. The rest covers clock drift.
-    return Monotonic(tracked.started_by + launch.timeout_without_lease_s + lease_s)
+    return Monotonic(tracked.latest_start_at + launch.timeout_without_lease_s + lease_s)
 
 
 def lost_reason(launch: Launch, tracked: TrackedAttempt, node: Node | None, may_move: Callable[[], bool]) -> str | None:

@@ -50,6 +50,7 @@ from coordinator.features.cron.launches.retries import (
     should_retry_loss,
     should_retry_result,
     wait_left_ms,
+    waits_for_task,
 )
 from coordinator.features.cron.launches.tracked_attempt import (
     TrackedAttempt,
@@ -135,7 +136,8 @@ class LaunchTracker:
             if job_ids:
                 warnings.append(
                     f"{node_id} is down, and may still be running cron jobs: {format_names(sorted(job_ids))}; they "
-                    f"count as running until their timeout_s, unless {node_id} returns or is removed"
+                    f"count as running until their timeout_s; start {node_id}, or if it is gone for good, run "
+                    f"`clusterctl nodes remove {node_id}`"
                 )
         return warnings
 
@@ -220,9 +222,8 @@ class LaunchTracker:
             launch, tracked = LAUNCHES.of(self._state)[key], self._attempts[key]
             tracked.stop_sent_at = None
             if (*key, launch.attempt) in known:
-                continue
-            # A worker that was down may have lost its record of the attempt with its disk, and would start it again.
-            if launch.state is LaunchState.COMMITTED and tracked.started_by is None:
+                tracked.note_listed(launch)
+            elif launch.state is LaunchState.COMMITTED and not tracked.was_worker_down:
                 tracked.dispatched_at = None
             elif key not in self.in_flight and tracked.report is None:
                 tracked.loss_reason = f"{node_id} reconnected without the run"
@@ -344,8 +345,7 @@ class LaunchTracker:
         if launch.state is LaunchState.WAITING:
             return []
         node = self._state.nodes.get(launch.worker)
-        if tracked.started_by is None and (launch.state is LaunchState.RUNNING or is_gone(node)):
-            tracked.started_by = at.now
+        tracked.note_progress(launch, node, at.now)
         if not self._can_propose(at, key):
             return []
         self.timers.set(key, None)
@@ -360,7 +360,7 @@ class LaunchTracker:
             return [self._lose(at, launch, job, reason)]
         if launch.cancel_reason:
             return self._stop(at, launch, tracked)
-        if launch.state is not LaunchState.COMMITTED:
+        if launch.state is not LaunchState.COMMITTED or tracked.was_worker_down:
             return []
         actions: list[Action] = []
         if tracked.dispatched_at is None or at.now >= tracked.dispatched_at + self._dispatch_timeout_s:
@@ -428,7 +428,7 @@ class LaunchTracker:
             reason += f"; cancellation had been requested: {launch.cancel_reason}"
         elif withdrawal := self._withdrawal_reason(launch, job):
             reason += f"; {withdrawal}"
-        elif should_retry_loss(job.spec, launch):
+        elif should_retry_loss(job.spec, launch) or waits_for_task(job.spec, launch):
             if launch.state is LaunchState.RUNNING:
                 at_ms = retry_at_ms(job.spec, launch, at.wall)
             else:
@@ -455,7 +455,9 @@ class LaunchTracker:
             self._starved.discard(key)
             return [self._propose(launch, commands.assign(launch, worker))]
         self._starved.add(self._state, key)
-        if not launch.attempts_counted and waits_without_deadline(self._state, job):
+        may_catch_up = not launch.attempts_counted and waits_without_deadline(self._state, job)
+        has_running_task = launch.has_started and waits_for_task(job.spec, launch)
+        if may_catch_up or has_running_task:
             tracked.ready_since = None
             return []
         if tracked.ready_since is None:

@@ -75,6 +75,11 @@ def short_lease(config: ClusterConfig) -> ClusterConfig:
     return replace(config, session=session)
 
 
+def only_w2_runs_tasks(config: ClusterConfig) -> ClusterConfig:
+    first, second = config.workers
+    return replace(config, workers=(replace(first, app="", labels=(("first", "yes"),)), second))
+
+
 def is_down(cluster: LocalCluster, worker_id: str) -> bool:
     return cluster.client().nodes.list(node_id=worker_id).nodes[0].node.state == "down"
 
@@ -99,11 +104,6 @@ def test_a_planned_stop_lets_runs_finish_and_hands_the_jobs_over_at_once(tmp_pat
 
 def test_a_run_that_outlasts_the_grace_is_recorded_as_stopped_by_a_shutdown(tmp_path: Path) -> None:
     """Its retry policy decides what follows. A task is not stopped at all: another worker waits for it."""
-
-    def only_w2_runs_tasks(config: ClusterConfig) -> ClusterConfig:
-        first, second = config.workers
-        return replace(config, workers=(replace(first, app="", labels=(("first", "yes"),)), second))
-
     with app_cluster(tmp_path / "cluster", APP, change=only_w2_runs_tasks, step_grace_s=0.5) as cluster:
         runs = Runs(cluster, tmp_path / "runs")
         on_w1 = {"required_labels": {"first": "yes"}}
@@ -127,6 +127,15 @@ def test_a_run_that_outlasts_the_grace_is_recorded_as_stopped_by_a_shutdown(tmp_
             assert runs.trace(job_id) == ["begin", *ONCE]
         assert [runs.trace(job_id) for job_id in tasks] == [ONCE, ONCE]
         assert [runs.trace(job_id) for job_id in never] == [["begin"], ["begin"]]
+
+
+def test_a_task_that_runs_elsewhere_does_not_delay_a_planned_stop(tmp_path: Path) -> None:
+    """Its launch is handed on at once, although the grace is longer than this test waits."""
+    with app_cluster(tmp_path / "cluster", APP, change=only_w2_runs_tasks, step_grace_s=4 * WAIT_S) as cluster:
+        Runs(cluster, tmp_path / "runs").start(["task"], "never", required_labels={"first": "yes"})
+        cluster.process("w1").request_stop()
+        assert cluster.process("w1").wait(WAIT_S)
+        (tmp_path / "runs" / "open").touch()
 
 
 def test_only_a_run_that_can_be_retried_is_killed_while_the_masters_are_down(tmp_path: Path) -> None:

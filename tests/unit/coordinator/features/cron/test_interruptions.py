@@ -81,6 +81,21 @@ def test_a_run_that_a_shutdown_stops_is_recorded_with_its_output(fields: dict[st
     assert attempts(harness) == [(1, "w1", "LOST")] + [(2, "w2", "COMMITTED")] * is_continued
 
 
+def test_a_launch_outlasts_any_number_of_workers_while_its_task_goes_on() -> None:
+    """Neither `retry: never` nor the start deadline ends it, or the job's next task would overlap this one."""
+    harness = CronHarness(replace(minutely(retry=NEVER), command=(), task="report"), workers=("w1",))
+    harness.lead()
+    harness.advance(60)
+    harness.start(harness.orders[0])
+    harness.shut_down("w1")
+    harness.advance(100)
+    harness.open_session("w1", session=2)
+    harness.add_worker("w1", incarnation="2")
+    harness.advance(1)
+    assert attempts(harness) == [(1, "w1", "LOST"), (2, "w1", "COMMITTED")]
+    assert {order.launch.key for order in harness.orders} == {harness.launch(60).key}
+
+
 # An attempt that no retry can follow
 
 
@@ -125,8 +140,9 @@ def test_the_wait_ends_when_the_worker_returns_without_the_run(has_started: bool
     """The attempt is not dispatched again, because the worker may have an empty disk."""
     harness = ordered(start=has_started, retry=NEVER)
     harness.expire("w1")
-    harness.add_worker("w1", incarnation="2")
+    harness.advance(30)
     dispatched = len(harness.orders)
+    harness.add_worker("w1", incarnation="2")
     harness.open_session("w1", session=2)
     assert attempts(harness) == [(1, "w1", "LOST")]
     assert len(harness.orders) == dispatched
