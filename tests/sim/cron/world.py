@@ -26,7 +26,7 @@ from coordinator.core.machine.state import State, Transition
 from coordinator.core.machine.validate import validate
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.machine.tables import LAUNCHES
-from coordinator.features.cron.model import CronJobSpec
+from coordinator.features.cron.model import CronJobSpec, LaunchState
 from coordinator.features.cron.scheduler import controller as cron_control
 from tests.sim.cron.jobs import SLICE_S, SLICES, YEAR_FROM_MS, jobs_of, load_config
 from tests.sim.cron.leader import Flight, Leader
@@ -259,7 +259,11 @@ class World:
         if self.leader.membership.session_of(worker.id) is None:
             return False  # It has not noticed yet that the previous leader is gone.
         # Only heartbeats report a run that ends without a result, and the slot that it frees.
-        return not process.ends_in_silence and self.leader.knows_slots(worker.id, process.slots_free)
+        if process.ends_in_silence or not self.leader.knows_slots(worker.id, process.slots_free):
+            return False
+        listed = {*process.orders, *worker.unacked}
+        running = (it for it in LAUNCHES.of(self.state).values() if it.state is LaunchState.RUNNING)
+        return all((*launch.key, launch.attempt) in listed for launch in running if launch.worker == worker.id)
 
     def _counts(self, token: Token) -> bool:
         """Return whether an attempt is still current. The next heartbeat stops one that was abandoned."""
