@@ -84,6 +84,8 @@ def evaluate_report(launch: Launch | None, report: Report) -> str | None:
         return "unknown launch; it was deleted or pruned from the history"
     if message.attempt != launch.attempt or launch.state is LaunchState.WAITING:
         return _evaluate_earlier(launch, report)
+    if not launch.worker:
+        return ""  # It was cancelled after its worker had given it back.
     if report.node_id != launch.worker:
         return f"this attempt belongs to {launch.worker}"
     if message.state == launch.state.value:

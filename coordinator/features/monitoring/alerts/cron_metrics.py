@@ -7,6 +7,7 @@ from collections import Counter
 
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
 from coordinator.common.metrics.registry import CLUSTER
+from coordinator.common.model.formatting import format_names
 from coordinator.core.machine.state import Transition
 from coordinator.core.serving import Master
 from coordinator.features.cron.launches.job_workers import serving_workers
@@ -48,10 +49,12 @@ async def publish_cron_metrics(master: Master) -> None:
         state = await master.read(CONSISTENCY_STALE, None)
         jobs = () if state.settings.is_cron_stopped else JOBS.of(state).values()
         stalled = sum(not (job.paused or serving_workers(state, job)) for job in jobs)
+        failing = failing_jobs(state)
+        master.shared(Monitor).explain(CLUSTER, "cron_failing", format_names(failing) if failing else "")
         master.shared(Monitor).publish(
             CLUSTER,
             cron_missed=master.shared(MissedLaunches).count(),
             cron_stalled=stalled,
-            cron_failing=len(failing_jobs(state)),
+            cron_failing=len(failing),
         )
         await asyncio.sleep(master.config.monitoring.interval_s)

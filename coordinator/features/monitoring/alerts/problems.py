@@ -12,7 +12,7 @@ from coordinator.core.serving import Problem
 from coordinator.features.monitoring.alerts.evaluation import CLUSTER, ConditionResult, Evaluation
 from coordinator.features.monitoring.alerts.machine import ALERTS
 from coordinator.features.monitoring.alerts.observation import observe
-from coordinator.features.monitoring.alerts.rules import CAUSES, SYMPTOMS
+from coordinator.features.monitoring.alerts.rules import CAUSES, STANDARD_CHANNELS, SYMPTOMS
 from coordinator.features.monitoring.alerts.settings import AlertSettings
 from coordinator.features.monitoring.monitor import Monitor
 
@@ -20,6 +20,7 @@ _IN_STATUS_ALREADY = frozenset(
     {
         "app_failing",
         "certificate_expiring",
+        "cron_jobs_failing",
         "instance_starts_failing",
         "masters_unavailable",
         "shards_unavailable",
@@ -65,6 +66,10 @@ def alert_problems(state: State, monitor: Monitor, settings: AlertSettings, now_
         for (cause, is_silenced), subjects in groups.items():
             is_critical = rules[name].severity == "critical" and not is_silenced
             yield Problem(_describe(rules[name], cause, subjects, is_silenced), is_critical)
+    used_channels = {channel for rule in evaluation.rules.values() for channel in rule.channels}
+    for channel in sorted(settings.urls.keys() - used_channels):
+        advice = f"rename it to one of {', '.join(STANDARD_CHANNELS)}, or list it in a rule's channels"
+        yield Problem(f"alert channel {channel} gets no alerts, because no rule names it; {advice}", is_critical=False)
 
 
 def _is_absent_worker(state: State, subject: str) -> bool:

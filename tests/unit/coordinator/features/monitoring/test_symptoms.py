@@ -19,6 +19,7 @@ from coordinator.features.monitoring.alerts.machine import ALERTS
 from coordinator.features.monitoring.alerts.observation import observe
 from coordinator.features.monitoring.alerts.problems import alert_problems
 from coordinator.features.monitoring.alerts.rules import BUILT_IN
+from coordinator.features.monitoring.alerts.settings import ChannelSettings
 from coordinator.features.monitoring.masters import MasterReports
 from coordinator.features.monitoring.samples import Sample
 from tests.support.drivers.owner import POOL
@@ -51,6 +52,14 @@ def pool(tmp_path: Path) -> Pool:
     pool = Pool(tmp_path)
     pool.attach()
     return pool
+
+
+def test_a_channel_that_no_rule_names_is_a_problem(pool: Pool) -> None:
+    """`alerts test` reaches it, so its owner would believe that alerts do."""
+    channels = (ChannelSettings("ops", "json://localhost"), ChannelSettings("slack", "json://localhost"))
+    settings = replace(pool.leader.config.alerts, channels=channels)
+    [problem] = alert_problems(pool.leader.state, pool.leader.monitor, settings, pool.clock.wall_ms())
+    assert problem.text.startswith("alert channel ops gets no alerts")
 
 
 def test_a_long_retry_after_is_an_outage_also_for_the_next_dispatcher(pool: Pool) -> None:
