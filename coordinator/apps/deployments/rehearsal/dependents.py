@@ -20,8 +20,7 @@ from coordinator.common.model.formatting import format_names
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.retry import may_retry
 from coordinator.features.cron.client import CronClient
-from coordinator.features.cron.config_jobs import CONFIG_SOURCE
-from coordinator.features.cron.model import APP_SOURCE
+from coordinator.features.cron.model import APP_SOURCE, CONFIG_SOURCE
 from coordinator.features.tasks.client import open_router
 from coordinator.features.tasks.model import catalog_of, find_definition
 from coordinator.features.tasks.schemas import compile_schema
