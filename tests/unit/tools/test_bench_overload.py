@@ -2,10 +2,13 @@
 
 import pytest
 
+from tools.benchmarks.overload.benchmark import SCENARIOS
 from tools.benchmarks.overload.capacity import find_capacity
 from tools.benchmarks.overload.clients import Exchange, Response
+from tools.benchmarks.overload.load import P0_PER_S
 from tools.benchmarks.overload.report import Report
 from tools.benchmarks.overload.turn import Turn, User, arrival_times
+from tools.benchmarks.page.overload import ROWS
 from tools.benchmarks.turn.systems import TurnError
 
 ANN = User("ann", "secret")
@@ -22,6 +25,12 @@ def report_of(*turns: Turn) -> Report:
 def test_arrivals_are_spread_over_the_whole_time() -> None:
     times_s = arrival_times(2, begun_s=10, duration_s=3)
     assert [int(each) for each in times_s] == [10, 10, 11, 11, 12, 12]
+
+
+def test_every_scenario_with_critical_work_has_300_calls() -> None:
+    for row in ROWS:
+        for name in row.cases:
+            assert len(arrival_times(P0_PER_S, begun_s=0, duration_s=SCENARIOS[name].duration_s)) >= 300, name
 
 
 def test_goodput_counts_whole_replies_that_began_and_ended_in_time() -> None:

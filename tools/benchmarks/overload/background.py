@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 
 from coordinator.api.records import TaskInfo
@@ -16,6 +17,8 @@ CHAT = Load(0.5)
 BATCH_TASKS = 250
 SUBMISSIONS_PER_S = 600
 """A low estimate. On a slower server, the first tasks start before the last are stored."""
+STALL_INTERVAL_S_MAX = 34.0
+"""So a longer scenario has more stalls, and does not hide one among more turns."""
 
 
 async def backlog(trial: Trial, *, task: str, count: int) -> Report:
@@ -39,12 +42,15 @@ async def backlog(trial: Trial, *, task: str, count: int) -> Report:
 
 
 async def stall(trial: Trial) -> Report:
-    """Have one task block its loop, after a quarter of the time."""
+    """Have a task block its loop at regular intervals."""
+    count = math.ceil(trial.duration_s / STALL_INTERVAL_S_MAX)
+    interval_s = trial.duration_s / count
 
     async def block(report: Report) -> None:
-        await sleep_until(report.begun_s + trial.duration_s / 4)
-        handle: AsyncTaskHandle[object] = await trial.server.cluster.tasks.submit("stall", user="staller")
-        await handle.result(DRAIN_S)
+        for number in range(count):
+            await sleep_until(report.begun_s + (number + 0.25) * interval_s)
+            handle: AsyncTaskHandle[object] = await trial.server.cluster.tasks.submit("stall", user="staller")
+            await handle.result(DRAIN_S)
 
     return await offer(CHAT, trial, beside=block)
 

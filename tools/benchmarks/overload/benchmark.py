@@ -42,7 +42,7 @@ from coordinator.common.runtime.open_files import raise_open_file_limit
 from tools.benchmarks.overload import background, channel, deadlines
 from tools.benchmarks.overload.capacity import find_capacity
 from tools.benchmarks.overload.cores import pinned, usable_cores
-from tools.benchmarks.overload.load import Load, Trial, burst, offer, short_turns
+from tools.benchmarks.overload.load import P0_PER_S, Load, Trial, burst, offer, short_turns
 from tools.benchmarks.overload.proxy import behind_proxy
 from tools.benchmarks.overload.report import Report
 from tools.benchmarks.overload.servers import TOPOLOGIES, Server, Setup, our_server, peer_server
@@ -57,10 +57,11 @@ OPTIONS = ("topology", "capacity", "seconds", "src")
 MULTIPLES = {"0.6": 0.6, "1": 1.0, "2": 2.0, "5": 5.0, "10": 10.0}
 """The scenarios on the curve, and their offered load over the capacity."""
 FIRST_RATE_PER_S = 20.0
-SCENARIO_S = 34.0
-"""That makes 102 P0 turns, which is just enough for a p99."""
-SUSTAINED_S = 100.0
-"""For a load whose harm builds up: retries, handshakes, and replies that take 40 s."""
+P0_CALLS = 300
+SCENARIO_S = P0_CALLS / P0_PER_S
+"""More calls a second would be quicker, but would add to the load, and meet the same few pauses."""
+BRIEF_S = 34.0
+"""For `short`, which has no P0 turns, and for the peer, whose backlog only grows with the time."""
 LONG_REPLIES = Load(1.5, tokens=2_000)
 """One costs about 3.5 times as much as an ordinary reply, so this is about five times what can be served."""
 RETRIES = Load(5, retries_at_once=True)
@@ -85,21 +86,21 @@ class Scenario:
 
 SCENARIOS = {
     **{name: Scenario(partial(offer, Load(multiple))) for name, multiple in MULTIPLES.items()},
-    "retry": Scenario(partial(offer, RETRIES), duration_s=SUSTAINED_S),
-    "fresh": Scenario(partial(offer, Load(5, keeps_connections=False)), duration_s=SUSTAINED_S),
+    "retry": Scenario(partial(offer, RETRIES)),
+    "fresh": Scenario(partial(offer, Load(5, keeps_connections=False))),
     "flood": Scenario(partial(offer, Load(0.5, flood_multiple=4.5))),
     "think": Scenario(partial(offer, Load(5, think_s=5))),
-    "long": Scenario(partial(offer, LONG_REPLIES), duration_s=SUSTAINED_S),
+    "long": Scenario(partial(offer, LONG_REPLIES)),
     "grpc": Scenario(partial(offer, Load(5, uses_grpc=True))),
     "haproxy-retry": Scenario(partial(offer, RETRIES), proxy="haproxy"),
     "haproxy-fresh": Scenario(partial(offer, Load(10, keeps_connections=False)), proxy="haproxy"),
     "haproxy-flood": Scenario(partial(offer, Load(0.5, flood_multiple=4.5)), proxy="haproxy"),
-    "nginx-retry": Scenario(partial(offer, RETRIES), proxy="nginx", duration_s=SUSTAINED_S),
+    "nginx-retry": Scenario(partial(offer, RETRIES), proxy="nginx"),
     "nginx-fresh": Scenario(partial(offer, Load(10, keeps_connections=False)), proxy="nginx"),
     "deadlines-1.5": Scenario(partial(deadlines.overload, 1.5), work=Work.DEADLINES),
     "deadlines-3": Scenario(partial(deadlines.overload, 3), work=Work.DEADLINES),
     "burst": Scenario(burst),
-    "short": Scenario(short_turns),
+    "short": Scenario(short_turns, duration_s=BRIEF_S),
     "chores": Scenario(partial(background.backlog, task="chore", count=250)),
     "greetings": Scenario(partial(background.backlog, task="greet", count=3_000)),
     "channel": Scenario(channel.flood),
@@ -130,12 +131,12 @@ class Plan:
 
 
 def run(emit: Emit, **options: Any) -> None:
-    """Measure every scenario, in about half an hour."""
+    """Measure every scenario, in about 55 minutes."""
     _run(emit, replace(Plan(tuple(SCENARIOS)), **options))
 
 
 def run_default(emit: Emit, **options: Any) -> None:
-    """Measure the curve, in about 12 minutes."""
+    """Measure the curve, in about 18 minutes."""
     _run(emit, replace(Plan(tuple(MULTIPLES)), **options))
 
 
@@ -237,7 +238,8 @@ class _Run:
                 if scenario.proxy:
                     server = await stack.enter_async_context(behind_proxy(scenario.proxy, server))
                 capacity_per_s = self._capacities_per_s[scenario.work]
-                duration_s = self._plan.seconds or scenario.duration_s
+                own_duration_s = BRIEF_S if system == PEER else scenario.duration_s
+                duration_s = self._plan.seconds or own_duration_s
                 report = await scenario.run(Trial(server, capacity_per_s=capacity_per_s, duration_s=duration_s))
             print(f"{system} {name}: {report.describe()}", file=sys.stderr)
             report.emit(self._emit, system, {"topology": self._plan.topology, "scenario": name})
