@@ -1,8 +1,7 @@
 """Keep load shedding cheap, so that an overloaded cluster has time left for the turns that it accepts.
 
 Once an owner has refused a turn, the router *screens* the next ones of that task: it asks each worker about many at a
-time, and submits only those that have a chance. That takes a third of the CPU time of a refused submission. Before the
-first refusal, the turns of a burst are at least submitted together, so that they share the worker's wake-ups.
+time, and submits only those that have a chance. That takes a third of the CPU time of a refused submission.
 
 Invariant: only a turn's owner refuses it. If the owner does not answer, the turn is submitted as usual.
 """
@@ -10,9 +9,7 @@ Invariant: only a turn's owner refuses it. If the owner does not answer, the tur
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from cachetools import TTLCache
@@ -24,8 +21,6 @@ from coordinator.features.tasks.model import BATCH_TASKS_MAX, RETRY_AFTER_S_MIN
 
 SCREENING_S = 3.0
 """How long after a TooBusy refusal the router asks owners about that task's turns before it submits them."""
-BURST_TURNS = 16
-"""With more unanswered turns of one task than this, the next ones are submitted in batches."""
 BATCH_S = 0.1
 EARLY_RETRY_HOLD_S = 5.0
 """How long the next refusal is delayed for a user who retries too soon, so that retries cannot keep a worker busy."""
@@ -55,26 +50,12 @@ class Screening:
         self._background = background
         self._refused_kinds = TTLCache[_Kind, bool](REMEMBERED_MAX, SCREENING_S, timer=_now_s)
         self._refused_users = TTLCache[str, bool](REMEMBERED_MAX, RETRY_AFTER_S_MIN, timer=_now_s)
-        self._unanswered = Counter[_Kind]()
         self._batches: dict[str, list[_Question]] = {}
         """The turns that wait for the next batched admission check, by the address of their owner."""
 
-    @contextmanager
-    def unanswered(self, turn: TaskSubmission) -> Iterator[None]:
-        """Count a turn's submission as unanswered while the block runs, to detect bursts."""
-        kind = _kind_of(turn)
-        self._unanswered[kind] += 1
-        try:
-            yield
-        finally:
-            self._unanswered[kind] -= 1
-            if not self._unanswered[kind]:
-                del self._unanswered[kind]
-
     def applies_to(self, turn: TaskSubmission) -> bool:
-        """Return whether a turn must pass `screen`, because its task and class have a burst or a recent refusal."""
-        kind = _kind_of(turn)
-        return self._unanswered[kind] > BURST_TURNS or kind in self._refused_kinds
+        """Return whether a turn must pass `screen`, because its task and class have a recent refusal."""
+        return _kind_of(turn) in self._refused_kinds
 
     async def screen(self, turn: TaskSubmission, address: str) -> TooBusy | None:
         """Return a turn's refusal, or None if it should be submitted to the worker at `address`."""
@@ -90,9 +71,7 @@ class Screening:
     async def _send_batch(self, address: str) -> None:
         await asyncio.sleep(BATCH_S)
         questions = self._batches.pop(address)
-        refusals: list[TooBusy | None] = [None] * len(questions)
-        if self._refused_kinds:
-            refusals = await self._ask([each.turn for each in questions])
+        refusals = await self._ask([each.turn for each in questions])
         for question, refusal in zip(questions, refusals, strict=True):
             if not question.refusal.cancelled():
                 question.refusal.set_result(refusal)
