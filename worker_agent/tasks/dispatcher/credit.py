@@ -18,7 +18,6 @@ GROUP_SHARE = 0.18
 Tasks that start together share wake-ups and commits. The groups grow until a renewal takes about this fraction of a
 second, which also bounds the latency that they add to a P0 turn.
 """
-BACKGROUND_GROUP_SHARE = 0.12
 
 
 class EventRate:
@@ -66,8 +65,7 @@ class Credit:
 
     def renew(self, now_s: float) -> None:
         """Grant new credit, because the event loop has caught up. The amount grows with the recent rate of starts."""
-        share = BACKGROUND_GROUP_SHARE if self.is_background else GROUP_SHARE
-        group = 1 + int(share * self._starts.per_s(now_s))
+        group = 1 + int(GROUP_SHARE * self._starts.per_s(now_s))
         self.balance = min(self.balance, 0) + group
         if self.balance > 0:
             self.exhausted_s = math.inf
