@@ -119,6 +119,14 @@ async def test_a_user_who_floods_is_refused_alone(screens: bool) -> None:
     assert sum(world.fleet.observed["refusal_rate"]) <= 3
 
 
+async def test_a_user_who_floods_a_model_that_thinks_is_refused_alone() -> None:
+    """The flood's replies would otherwise come in waves, during which nobody's turn starts."""
+    async with running_world(work=Work(think_s=5, pieces=24)) as world:
+        world.screens = True
+        _, others = await asyncio.gather(world.offer(5, 20, user="eve"), world.offer(0.3, 20))
+    assert count_refused(others) == 0
+
+
 async def test_the_more_urgent_class_goes_first() -> None:
     async with running_world() as world:
         _, calls, urgent, patient = await asyncio.gather(

@@ -275,8 +275,8 @@ class AdmissionControl:
 
     def _record_refusal(self, entry: QueueEntry, *, is_extra: bool) -> TooBusy:
         """Count a refused turn as demand, and return its error."""
-        if not is_extra:  # One user's flood must not slow down the others.
-            self._pacer.on_overload()
+        self._pacer.on_overload()
+        if not is_extra:  # One user's flood is no reason to hurry the moves of shards.
             self._refused_s = self._clock.monotonic()
         if entry.user not in self._refused_users:
             self._meter.on_refused(entry)

@@ -146,7 +146,7 @@ class StartPacer:
         return bool(self._routing.usable_for(entry).slots)
 
     def on_overload(self) -> None:
-        """Note that an ordinary turn has been refused."""
+        """Note that a turn has been refused."""
         self._damper.on_refusal()
 
     def select_current(self, entry: QueueEntry, *, is_additional: bool) -> Tally:
