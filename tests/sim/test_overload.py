@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import statistics
 from collections import Counter
 from contextlib import suppress
 
@@ -125,6 +126,21 @@ async def test_a_user_who_floods_a_model_that_thinks_is_refused_alone() -> None:
         world.screens = True
         _, others = await asyncio.gather(world.offer(5, 20, user="eve"), world.offer(0.3, 20))
     assert count_refused(others) == 0
+
+
+async def test_users_who_flood_get_equal_shares() -> None:
+    async with running_world() as world:
+        floods = await asyncio.gather(*(world.offer(2, 10, user=user) for user in ("eve", "mallory", "trudy")))
+    served = [len(turns) - count_refused(turns) for turns in floods]
+    assert min(served) >= 0.8 * max(served)
+
+
+async def test_the_turns_that_an_overloaded_pool_serves_have_hardly_waited() -> None:
+    """If the oldest went first, each would wait until it was nearly refused."""
+    async with running_world() as world:
+        turns = await world.offer(5, 10)
+    delays_s = [each.first_token_s for each in turns if each.first_token_s is not None]
+    assert statistics.median(delays_s) <= 0.4
 
 
 async def test_the_more_urgent_class_goes_first() -> None:
