@@ -56,7 +56,7 @@ class Candidate:
     last_pick: int = 0
     """Sequence number of its latest task. Ties go to the instance that has waited longest."""
     credit: float = 0.0
-    """The instance's accumulated share of tasks minus those it got. Weighted round robin picks the highest credit."""
+    """The instance's accumulated share of tasks minus those it got. The highest credit has the next turn."""
 
     @property
     def capacity(self) -> float:
@@ -97,11 +97,20 @@ def round_robin(candidates: Sequence[Candidate], request: RouteRequest, rng: Ran
 
 
 def weighted_round_robin(candidates: Sequence[Candidate], request: RouteRequest, rng: Random) -> Candidate:
-    """Interleave instances in proportion to capacity (smooth weighted round robin). Updates the credits."""
-    total = sum(each.capacity for each in candidates)
-    for each in candidates:
-        each.credit += each.capacity / total
-    chosen = max(candidates, key=lambda each: each.credit)
+    """Take turns in proportion to capacity."""
+    return _take_turn({each: each.capacity for each in candidates})
+
+
+def _take_turn(weights: dict[Candidate, float]) -> Candidate:
+    """Choose by smooth weighted round robin, and update the credits.
+
+    A turn hands out one credit and takes one back. So the weights may change between turns, and an instance that is
+    left out saves up nothing.
+    """
+    total = sum(weights.values())
+    for each, weight in weights.items():
+        each.credit += weight / total
+    chosen = max(weights, key=lambda each: each.credit)
     chosen.credit -= 1
     return chosen
 
@@ -143,9 +152,10 @@ def resource_based(candidates: Sequence[Candidate], request: RouteRequest, rng: 
 
 
 def dynamic_weighted(candidates: Sequence[Candidate], request: RouteRequest, rng: Random) -> Candidate:
-    """Choose at random, in proportion to the dynamic weights. Among equal shard workers, prefer the user's primary."""
+    """Take turns in proportion to the dynamic weights. Among equal shard workers, prefer the user's primary."""
     weights = dict(zip(candidates, dynamic_weights(candidates), strict=True))
-    chosen = rng.choices(candidates, list(weights.values()))[0]
+    # A random draw would often put two tasks that compute on one instance while another is idle.
+    chosen = _take_turn(weights)
     primary = next((each for each in candidates if each.id == request.primary), chosen)
     return _prefer_primary(chosen, primary, weights)
 
@@ -180,7 +190,7 @@ ALGORITHMS = {algorithm.__name__: algorithm for algorithm in GREEDY + PROPORTION
 def weights_of(algorithm: Algorithm, candidates: Sequence[Candidate], primary_id: str) -> list[float] | None:
     """Return the weights by which an algorithm divides the tasks, or None if it has none."""
     if algorithm is dynamic_weighted:
-        # The primary gets the weight of each worker whose draws it takes over.
+        # The primary gets the weight of each worker whose turns it takes over.
         weights = dict(zip(candidates, dynamic_weights(candidates), strict=True))
         primary = next((each for each in candidates if each.id == primary_id), None)
         effective = dict.fromkeys(candidates, 0.0)

@@ -15,6 +15,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
+from statistics import fmean
 
 from cachetools import LRUCache
 
@@ -97,13 +98,23 @@ class PoolBalancer:
     def update(self, instance_id: str, status: dispatch_pb2.InstanceStatus, now_s: float) -> None:
         """Add an instance or replace its status."""
         is_new = instance_id not in self._instances
-        instance = self._instances.setdefault(instance_id, _Instance(instance_id, dispatch_pb2.InstanceStatus()))
+        if is_new:
+            self._add(instance_id)
+        instance = self._instances[instance_id]
         if status.health in SERVING and instance.status.health not in SERVING:
             self._start_warming(instance, now_s)
         has_other_health = _status_reason(status) != _status_reason(instance.status)
         if is_new or has_other_health or status.is_dedicated != instance.status.is_dedicated:
             self._refresh_at_s = -math.inf
         instance.status.CopyFrom(status)
+
+    def _add(self, instance_id: str) -> None:
+        # Instances that leave take their credit along, so the level of the others drifts away from zero.
+        credits = [each.credit for each in self._instances.values()]
+        level = fmean(credits) if credits else 0.0
+        # Without a random place in the order, all dispatchers would send their next task to the same instance.
+        credit = level + self._rng.uniform(-0.5, 0.5)
+        self._instances[instance_id] = _Instance(instance_id, dispatch_pb2.InstanceStatus(), credit=credit)
 
     def remove(self, instance_id: str) -> None:
         """Forget an instance, if it is known."""

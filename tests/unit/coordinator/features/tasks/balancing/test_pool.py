@@ -14,13 +14,14 @@ from coordinator.features.tasks.balancing.pool import PoolBalancer, RouteRequest
 from coordinator.features.tasks.settings import PoolSettings
 
 every_algorithm = pytest.mark.parametrize("algorithm", ALGORITHMS)
+weighted_turns = pytest.mark.parametrize("algorithm", ["weighted_round_robin", "dynamic_weighted"])
 
 
 class Pool:
     """A balancer with warm, healthy, idle instances, named by single letters."""
 
-    def __init__(self, ids: str, **settings: Any) -> None:
-        self.balancer = PoolBalancer(Random(1), PoolSettings(**settings))
+    def __init__(self, ids: str, *, seed: int = 1, **settings: Any) -> None:
+        self.balancer = PoolBalancer(Random(seed), PoolSettings(**settings))
         self.free: dict[str, int] = {}
         self.now_s = 0.0
         self.update(ids)
@@ -83,10 +84,43 @@ def test_load_aware_algorithms_avoid_the_busiest_instance() -> None:
     assert Counter(pool.picks("power_of_two")) == pytest.approx({"b": 200, "c": 100}, abs=25)
 
 
-def test_weighted_round_robin_interleaves_by_capacity() -> None:
+@weighted_turns
+def test_turns_are_interleaved_by_weight(algorithm: str) -> None:
+    """Every four tasks in a row are divided as the weights say, which a random draw does only on average."""
     pool = Pool("abc")
     pool.update("a", weight=2)
-    assert pool.picks("weighted_round_robin", 8) == "abcaabca"
+    picks = pool.picks(algorithm, 100)
+    assert all(sorted(picks[start : start + 4]) == list("aabc") for start in range(4, 96))
+
+
+@weighted_turns
+def test_dispatchers_do_not_take_their_turns_in_step(algorithm: str) -> None:
+    """They have learned of the same instances in the same order, and each gets one task at the same moment."""
+    first_picks = Counter(Pool("abc", seed=seed).picks(algorithm, 1) for seed in range(90))
+    assert first_picks == pytest.approx(dict.fromkeys("abc", 30), abs=15)
+
+
+@weighted_turns
+def test_a_skipped_instance_does_not_catch_up(algorithm: str) -> None:
+    """It had no free slot for a long time."""
+    pool = Pool("abc")
+    del pool.free["c"]
+    pool.picks(algorithm, 1_000)
+    pool.free["c"] = 0
+    assert Counter(pool.picks(algorithm, 9)) == pytest.approx(dict.fromkeys("abc", 3), abs=1)
+
+
+@weighted_turns
+def test_a_new_instance_gets_its_share_however_many_have_left(algorithm: str) -> None:
+    """Each leaves just after its turn, as one does that its first task kills."""
+    pool = Pool("ab", slow_start_s=0)
+    for _ in range(200):
+        pool.update("c")
+        while pool.picks(algorithm, 1) != "c":
+            pass
+        pool.balancer.remove("c")
+    pool.update("c")
+    assert Counter(pool.picks(algorithm, 9)) == pytest.approx(dict.fromkeys("abc", 3), abs=1)
 
 
 def test_consistent_hash_moves_only_the_users_of_a_missing_instance() -> None:
