@@ -165,27 +165,40 @@ def test_the_estimate_for_a_year_counts_every_fault_for_the_worse_caller() -> No
     assert "| 99.9969 | 99.995 |" in page_of(*results)
 
 
-def rise_of(load: str, **values: float) -> list[Result]:
-    return [Result("scaling", OURS, metric, value, "", {"load": load}) for metric, value in values.items()]
+def rise_of(load: str, *, latency_s: float = 30, percent: float = 72, late_percent: float = 0) -> list[Result]:
+    return [
+        Result("scaling", OURS, "enough_instances_s", latency_s, "", {"load": load}),
+        Result("scaling", OURS, "steady_utilization_percent", 50, "", {"load": load}),
+        Result("scaling", OURS, "settled_utilization_percent", percent, "", {"load": load}),
+        Result("scaling", OURS, "not_in_time_percent", late_percent, "", {"load": load, "during": "settled"}),
+    ]
 
 
 @pytest.mark.parametrize(
     ("compute", "latency", "utilization"),
     [
-        ({"enough_instances_s": 45, "steady_utilization_percent": 63}, "45 s | Met", "63 % | Met"),
         (
-            {"enough_instances_s": 61, "steady_utilization_percent": 52},
-            "**61** s | **Missed**",
-            "**52** % | **Missed**",
+            rise_of("compute", latency_s=45, percent=63),
+            "45 s | Met",
+            "63 to 72 %, with up to 0 % refused or late | Met",
         ),
-        ({}, "**No result** | **Not shown**", "**No result** | **Not shown**"),
+        (
+            rise_of("compute", latency_s=61, percent=52),
+            "**61** s | **Missed**",
+            "**52** to 72 %, with up to 0 % refused or late | **Missed**",
+        ),
+        (
+            rise_of("compute", late_percent=2),
+            "30 s | Met",
+            "72 to 72 %, with up to **2** % refused or late | **Missed**",
+        ),
+        ([], "**No result** | **Not shown**", "72 to 72 %, with up to 0 % refused or late | **Not shown**"),
     ],
 )
-def test_the_worse_load_decides_the_objectives_of_autoscaling(
-    compute: dict[str, float], latency: str, utilization: str
+def test_the_worst_load_decides_the_objectives_of_autoscaling(
+    compute: list[Result], latency: str, utilization: str
 ) -> None:
-    chat = rise_of("chat", enough_instances_s=30, steady_utilization_percent=72)
-    page = page_of(*chat, *rise_of("compute", **compute))
+    page = page_of(*rise_of("chat-4"), *rise_of("chat"), *rise_of("chat-10"), *compute)
     assert f"| Under 60 s | {latency} |" in page
     assert f"| 60 to 80 % | {utilization} |" in page
 

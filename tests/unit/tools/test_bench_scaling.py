@@ -3,19 +3,19 @@
 import pytest
 
 from tools.benchmarks.result import Params
-from tools.benchmarks.scaling.limited_pool import INSTANCE_CORES
 from tools.benchmarks.scaling.loads import Outcome
-from tools.benchmarks.scaling.rise import Recording, Request, Sample
-from tools.benchmarks.scaling.summary import QUICK_S, SETTLING_S, STEADY_S, report
+from tools.benchmarks.scaling.rise import RISES, Recording, Request, Sample
+from tools.benchmarks.scaling.summary import QUICK_S, SETTLED, report
 
 
-def results_of(*, duration_s: float, refused_per_s: int = 0) -> dict[str, float]:
+def results_of(*, duration_s: float, refused_per_s: int = 0, last_size: int = 5) -> dict[str, float]:
     """Six requests a second fill three instances. Four more start after 15 s, and one serves every 10 s."""
     seconds = range(round(duration_s))
     outcomes = [Outcome.REFUSED] * refused_per_s + [Outcome.IN_TIME] * (6 - refused_per_s)
-    cores = (6 - refused_per_s) / 2 * INSTANCE_CORES
+    cores = (6 - refused_per_s) / 2 * RISES["chat"].instance_cores
+    sizes = [1] * 15 + [5] * 405 + [last_size] * 300
     samples = [
-        Sample(at_s, instances=1 if at_s < 15 else 5, serving=min(5, at_s // 10), cpu_s=cores * at_s, alerts_firing=0)
+        Sample(at_s, instances=sizes[at_s], serving=min(5, at_s // 10), cpu_s=cores * at_s, alerts_firing=0)
         for at_s in seconds
     ]
     requests = [Request(at_s, at_s + 0.5, outcome) for at_s in seconds for outcome in outcomes]
@@ -39,13 +39,19 @@ def results_of(*, duration_s: float, refused_per_s: int = 0) -> dict[str, float]
 @pytest.mark.parametrize(("refused_per_s", "utilization_percent"), [(0, 60), (3, 30)])
 def test_the_need_is_that_of_the_offered_load(refused_per_s: int, utilization_percent: float) -> None:
     """A pool that refuses turns uses less CPU time, but needs no fewer instances."""
-    results = results_of(duration_s=SETTLING_S + STEADY_S, refused_per_s=refused_per_s)
+    results = results_of(duration_s=SETTLED.end_s, refused_per_s=refused_per_s)
     assert results["instances_needed"] == pytest.approx(3 / 0.7)
     assert results["steady_utilization_percent"] == pytest.approx(utilization_percent)
     assert (results["scale_out_s"], results["enough_instances_s"]) == (15, 40)
 
 
+def test_utilization_is_measured_in_the_cooldown_and_after_it() -> None:
+    results = results_of(duration_s=SETTLED.end_s, last_size=4)
+    assert results["steady_utilization_percent"] == pytest.approx(60)
+    assert results["settled_utilization_percent"] == pytest.approx(75)
+
+
 def test_a_short_run_claims_no_steady_state() -> None:
     results = results_of(duration_s=QUICK_S)
     assert results["enough_instances_s"] == 40
-    assert not {"steady_utilization_percent", "instances_planned"} & results.keys()
+    assert not {"steady_utilization_percent", "settled_utilization_percent", "instances_planned"} & results.keys()

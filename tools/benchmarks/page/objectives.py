@@ -8,10 +8,12 @@ from typing import NamedTuple
 from tools.benchmarks.availability.load import RECOMMENDED
 from tools.benchmarks.page import availability, overload, scaling, targets
 from tools.benchmarks.page.selection import Selection
-from tools.benchmarks.page.tables import NO_RESULT, Target, cell, table
+from tools.benchmarks.page.tables import NO_RESULT, cell, table
 
 REQUESTS_MIN = 30_000
 """If none of so many is bad, 99.99 % is shown with a confidence of 95 %."""
+LATENCY_LOADS = ("chat", "compute")
+"""The two kinds of load at the same need. The half-size instances of the large pool take twice as long to start."""
 
 
 class Verdict(StrEnum):
@@ -119,27 +121,34 @@ def _autoscaling_latency(run: Selection) -> Finding:
         "From a step in the load until enough instances serve: one grows to four or five, "
         "as processes on one machine. The worse of two loads"
     )
-    latency_s = _worse_load(run, "enough_instances_s", best=0)
-    return _judge(latency_s, targets.NEW_CAPACITY_S, unit="s", conditions=conditions)
+    results = run.benchmark("scaling")
+    latencies_s = [value for load in LATENCY_LOADS for value in results.values("enough_instances_s", load=load)]
+    if len(latencies_s) < len(LATENCY_LOADS):
+        return Finding(NO_RESULT, Verdict.NOT_SHOWN, conditions)
+    worst_s = max(latencies_s)
+    verdict = Verdict.MISSED if targets.NEW_CAPACITY_S.is_missed_by(worst_s) else Verdict.MET
+    return Finding(f"{cell(worst_s, targets.NEW_CAPACITY_S)} s", verdict, conditions)
 
 
 def _utilization(run: Selection) -> Finding:
-    conditions = "The CPU use of those instances, of 0.3 cores each, over five steady minutes. The worse of two loads"
-    utilization = _worse_load(run, "steady_utilization_percent", best=70)
-    return _judge(utilization, targets.UTILIZATION_PERCENT, unit="%", conditions=conditions)
-
-
-def _worse_load(run: Selection, metric: str, *, best: float) -> float | None:
-    """Return the value that is furthest from `best`, if every load has one."""
+    conditions = (
+        "The CPU use of pools that need 4, 4.5 and 10 instances, in the five minutes after the scale-in cooldown. "
+        "At most 1 % of the requests may be refused or late"
+    )
     results = run.benchmark("scaling")
-    values = [value for load in scaling.LOAD_LABELS for value in results.values(metric, load=load)]
-    if len(values) < len(scaling.LOAD_LABELS):
-        return None
-    return max(values, key=lambda value: abs(value - best))
-
-
-def _judge(value: float | None, target: Target, *, unit: str, conditions: str) -> Finding:
-    if value is None:
+    percents = results.values("settled_utilization_percent")
+    not_in_time = results.highest("not_in_time_percent", during="settled")
+    if not percents or not_in_time is None:
         return Finding(NO_RESULT, Verdict.NOT_SHOWN, conditions)
-    verdict = Verdict.MISSED if target.is_missed_by(value) else Verdict.MET
-    return Finding(f"{cell(value, target)} {unit}", verdict, conditions)
+
+    is_outside_band = any(targets.UTILIZATION_PERCENT.is_missed_by(each) for each in percents)
+    if is_outside_band or targets.NOT_IN_TIME_PERCENT.is_missed_by(not_in_time):
+        verdict = Verdict.MISSED
+    elif len(percents) < len(scaling.LOAD_LABELS):
+        verdict = Verdict.NOT_SHOWN
+    else:
+        verdict = Verdict.MET
+    lowest = cell(min(percents), targets.UTILIZATION_PERCENT)
+    highest = cell(max(percents), targets.UTILIZATION_PERCENT)
+    result = f"{lowest} to {highest} %, with up to {cell(not_in_time, targets.NOT_IN_TIME_PERCENT)} % refused or late"
+    return Finding(result, verdict, conditions)

@@ -8,10 +8,15 @@ from typing import NamedTuple
 from tools.benchmarks.page import targets
 from tools.benchmarks.page.peers import Comparison
 from tools.benchmarks.page.selection import Selection, add, difference, percent
-from tools.benchmarks.page.tables import NO_RESULT, ZERO, cell, cells, table
+from tools.benchmarks.page.tables import NO_RESULT, ZERO, cell, cells, join_cases, table
 from tools.benchmarks.result import OURS
 
-LOAD_LABELS = {"chat": "Chat", "compute": "Tasks that compute"}
+LOAD_LABELS = {
+    "chat-4": "Chat for 4 instances",
+    "chat": "Chat for 4.5",
+    "chat-10": "Chat for 10 of half the size",
+    "compute": "Tasks that compute, for 4.5",
+}
 JUDGED_PHASES = ("steady", "kills", "restart")
 """Requests are expected to fail in the other phases of `fleet`, which take the CPU time away."""
 STARVED_PHASES = ("starved instances", "starved machine")
@@ -61,20 +66,29 @@ def rises(run: Selection) -> str:
     rows = []
     for load, label in LOAD_LABELS.items():
         case = run.benchmark("scaling").where(load=load)
+        utilizations = [
+            cell(case.value("steady_utilization_percent")),
+            cell(case.value("settled_utilization_percent"), targets.UTILIZATION_PERCENT),
+        ]
+        not_in_time = [
+            cell(case.value("not_in_time_percent", during="rise")),
+            cell(case.value("not_in_time_percent", during="steady state")),
+            cell(case.value("not_in_time_percent", during="settled"), targets.NOT_IN_TIME_PERCENT),
+        ]
         row = [
             label,
             cells([case.value("instances_needed"), case.value("instances_max")]),
             cell(case.value("enough_instances_s"), targets.NEW_CAPACITY_S),
-            cell(case.value("steady_utilization_percent"), targets.UTILIZATION_PERCENT),
-            cells(case.value("not_in_time_percent", during=during) for during in ("rise", "steady state")),
+            join_cases(utilizations),
+            join_cases(not_in_time),
         ]
         rows.append(row)
     headings = [
         "Load",
         "Instances (needed / most used)",
         f"Until enough serve, s (target {targets.NEW_CAPACITY_S})",
-        f"Steady utilization, % (target {targets.UTILIZATION_PERCENT})",
-        "Refused or late, % (first two minutes / afterwards)",
+        f"Utilization, % (in the cooldown / after it, target {targets.UTILIZATION_PERCENT})",
+        f"Refused or late, % (first two minutes / in the cooldown / after it, target {targets.NOT_IN_TIME_PERCENT})",
     ]
     return table(headings, rows)
 

@@ -8,6 +8,7 @@ CRITICAL_MS = Target(high=500)
 AVAILABILITY_PERCENT = Target(low=99.99)
 NEW_CAPACITY_S = Target(high=60)
 UTILIZATION_PERCENT = Target(low=60, high=80)
+NOT_IN_TIME_PERCENT = Target(high=1)
 
 # The SLAs of the priority classes P0 and P2
 VOICE_MS = Target(high=200)

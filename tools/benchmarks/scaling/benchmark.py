@@ -13,20 +13,19 @@ from coordinator.features.scaling.autoscaling.simulation.trace import read_trace
 from tools.benchmarks.result import OURS, Emit
 from tools.benchmarks.scaling import forecast, limited_pool, policies, reaction, rise, summary
 from tools.benchmarks.scaling.leader_cost import measure_leader_cost
-from tools.benchmarks.scaling.loads import LOADS
 
-SCENARIOS = ("step", *LOADS)
+SCENARIOS = ("step", *rise.RISES)
 TRACE_DAYS_MAX = 15
 """Each simulated day takes about eight seconds, and one of the public traces has 215."""
 
 
 def run(emit: Emit, scenarios: Sequence[str] = SCENARIOS) -> None:
-    """Take about eight minutes for each load. The campaign test_ring_growth.py lasts until a pool shrinks."""
-    _measure(emit, scenarios, duration_s=summary.SETTLING_S + summary.STEADY_S)
+    """Take about 13 minutes for each rise."""
+    _measure(emit, scenarios, duration_s=summary.SETTLED.end_s)
 
 
 def run_quick(emit: Emit, scenarios: Sequence[str] = SCENARIOS) -> None:
-    """Show only the rise, in about two minutes for each load."""
+    """Show only the rise, in about two minutes for each."""
     _measure(emit, scenarios, duration_s=summary.QUICK_S)
 
 
@@ -35,7 +34,7 @@ def _measure(emit: Emit, scenarios: Sequence[str], *, duration_s: float) -> None
         if scenario == "step":
             _measure_step(emit)
         elif limited_pool.can_limit_cpu():
-            summary.report(emit, scenario, rise.measure(scenario, duration_s=duration_s))
+            summary.report(emit, scenario, rise.measure(rise.RISES[scenario], duration_s=duration_s))
         else:
             print(f"tools/bench: skipping the {scenario} scenario, which needs root and cgroups", file=sys.stderr)
 

@@ -18,7 +18,6 @@ from coordinator.local.machine import new_cluster
 from tools.benchmarks.turn.benchmark import scratch
 from tools.dev.environment import ROOT
 
-INSTANCE_CORES = 0.3
 PERIOD_US = 10_000
 """With the default of 100 ms, an instance would be a fast machine that stalls, and not a slow one."""
 TIMEOUT_S = 120.0
@@ -112,14 +111,14 @@ def _try_to_remove(parent: Path) -> bool:
     return not parent.exists()
 
 
-def _provisioner(group: PoolGroup, directory: Path) -> ProvisionerSettings:
+def _provisioner(group: PoolGroup, directory: Path, instance_cores: float) -> ProvisionerSettings:
     variables = {
         "POOL_CGROUP": str(group.directory),
         "POOL_USAGE_CGROUP": str(group.usage_directory),
         "POOL_DIRECTORY": str(directory),
         "POOL_PYTHON": sys.executable,
         "PERIOD_US": str(PERIOD_US),
-        "QUOTA_US": str(round(INSTANCE_CORES * PERIOD_US)),
+        "QUOTA_US": str(round(instance_cores * PERIOD_US)),
     }
     return ProvisionerSettings(
         kind="command",
@@ -132,7 +131,7 @@ def _provisioner(group: PoolGroup, directory: Path) -> ProvisionerSettings:
 
 
 @contextmanager
-def running(provider_url: str) -> Iterator[tuple[LocalCluster, PoolGroup]]:
+def running(provider_url: str, *, instance_cores: float) -> Iterator[tuple[LocalCluster, PoolGroup]]:
     """Yield a cluster with the settings of `clusterctl serve`, once the autoscaled pool has its first instance."""
     with scratch() as directory, _pool_group() as group:
 
@@ -144,7 +143,7 @@ def running(provider_url: str) -> Iterator[tuple[LocalCluster, PoolGroup]]:
                 llm=replace(served.llm, base_url=provider_url),
                 workers=tuple(replace(each, app=APP, pools=("gateway",), gateway_tls=True) for each in config.workers),
                 scaling=ScalingSettings((POOL,)),
-                provisioner=_provisioner(group, directory),
+                provisioner=_provisioner(group, directory, instance_cores),
             )
 
         os.environ["PYTHONPATH"] = str(ROOT)

@@ -13,13 +13,11 @@ import uvloop
 from coordinator.client import AsyncClusterClient
 from coordinator.local.local_cluster import LocalCluster
 from tools.benchmarks.scaling import limited_pool
-from tools.benchmarks.scaling.limited_pool import INSTANCE_CORES, POOL, PoolGroup
+from tools.benchmarks.scaling.limited_pool import POOL, PoolGroup
 from tools.benchmarks.scaling.loads import LOADS, USERS, Outcome, Send
 from tools.benchmarks.stream.systems import PROVIDER
 from tools.dev.models import api_server
 
-PLANNED_NEED = 4.5
-"""The step is meant to need so many instances at the target utilization, whatever the speed of the machine."""
 FIRST_REQUESTS = 8
 FIRST_INTERVAL_S = 1.0
 QUIET_REQUESTS = 30
@@ -27,6 +25,25 @@ QUIET_SHARE = 0.6
 """How full the one instance is while a request's cost is measured. On an emptier one, a turn costs more than later."""
 SAMPLE_S = 1.0
 REQUEST_TIMEOUT_S = 120.0
+
+
+class Rise(NamedTuple):
+    """A step in the load."""
+
+    load: str
+    """One of LOADS."""
+    need: float
+    """The step is meant to need so many instances at the target utilization, whatever the speed of the machine."""
+    instance_cores: float = 0.3
+
+
+RISES = {
+    "chat-4": Rise("chat", need=4),
+    "chat": Rise("chat", need=4.5),
+    # Ten instances of 0.3 cores at 70 % would use more than the two cores of the machine.
+    "chat-10": Rise("chat", need=10, instance_cores=0.15),
+    "compute": Rise("compute", need=4.5),
+}
 
 
 class Request(NamedTuple):
@@ -63,23 +80,26 @@ class Recording(NamedTuple):
     """What the capacity plan advises for this load, apart from the worker with the shards."""
 
 
-def measure(load: str, *, duration_s: float) -> Recording:
-    """Start a cluster, and offer it one of LOADS for `duration_s`."""
-    with api_server(PROVIDER) as provider_url, limited_pool.running(provider_url) as (cluster, group):
-        return uvloop.run(_measure(cluster, group, load=load, duration_s=duration_s))
+def measure(rise: Rise, *, duration_s: float) -> Recording:
+    """Start a cluster, and offer it the risen load for `duration_s`."""
+    with (
+        api_server(PROVIDER) as provider_url,
+        limited_pool.running(provider_url, instance_cores=rise.instance_cores) as (cluster, group),
+    ):
+        return uvloop.run(_measure(cluster, group, rise=rise, duration_s=duration_s))
 
 
-async def _measure(cluster: LocalCluster, group: PoolGroup, *, load: str, duration_s: float) -> Recording:
+async def _measure(cluster: LocalCluster, group: PoolGroup, *, rise: Rise, duration_s: float) -> Recording:
     addresses = [master.grpc_address for master in cluster.config.masters]
     async with (
         AsyncClusterClient(addresses, credentials=cluster.credentials()) as client,
-        LOADS[load](cluster, client) as send,
+        LOADS[rise.load](cluster, client) as send,
     ):
         await send()  # The first request imports libraries.
-        cpu_s_each = await _run_quietly(send, group)
-        cores = PLANNED_NEED * INSTANCE_CORES * POOL.target_percent / 100
+        cpu_s_each = await _run_quietly(send, group, rise.instance_cores)
+        cores = rise.need * rise.instance_cores * POOL.target_percent / 100
         requests_per_s = cores / cpu_s_each
-        print(f"{load}: {1_000 * cpu_s_each:.0f} ms of CPU time each, {requests_per_s:.1f} a second", file=sys.stderr)
+        print(f"{1_000 * cpu_s_each:.0f} ms of CPU time a request, {requests_per_s:.1f} a second", file=sys.stderr)
 
         generator = random.Random(0)
         dues_s = [generator.uniform(0, duration_s) for _ in range(round(requests_per_s * duration_s))]
@@ -103,10 +123,10 @@ async def _measure(cluster: LocalCluster, group: PoolGroup, *, load: str, durati
     )
 
 
-async def _run_quietly(send: Send, group: PoolGroup) -> float:
+async def _run_quietly(send: Send, group: PoolGroup, instance_cores: float) -> float:
     """Offer a load that one instance carries, and return the CPU time of a request."""
     rough_cpu_s = await _run_evenly(send, group, count=FIRST_REQUESTS, interval_s=FIRST_INTERVAL_S)
-    interval_s = rough_cpu_s / (QUIET_SHARE * INSTANCE_CORES)
+    interval_s = rough_cpu_s / (QUIET_SHARE * instance_cores)
     return await _run_evenly(send, group, count=QUIET_REQUESTS, interval_s=interval_s)
 
 

@@ -5,30 +5,48 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from itertools import pairwise
+from typing import NamedTuple
 
 from tools.benchmarks.result import OURS, Emit
-from tools.benchmarks.scaling.limited_pool import INSTANCE_CORES, POOL
+from tools.benchmarks.scaling.limited_pool import POOL
 from tools.benchmarks.scaling.loads import Outcome
-from tools.benchmarks.scaling.rise import Recording, Request, Sample
+from tools.benchmarks.scaling.rise import RISES, Recording, Request, Sample
 
-SETTLING_S = 120.0
-"""Two scale-out cooldowns. The time is fixed, so a pool that has not settled by then shows it in the results."""
-STEADY_S = 300.0
+
+class Period(NamedTuple):
+    """A part of a run, in seconds since the rise."""
+
+    name: str
+    start_s: float
+    end_s: float
+
+    def includes(self, at_s: float) -> bool:
+        """Return whether a time is in the period."""
+        return self.start_s <= at_s < self.end_s
+
+
+# The times are fixed, so a pool that takes longer shows it in the results.
+RISING = Period("rise", 0, 2 * POOL.scale_out_cooldown_s)
+STEADY = Period("steady state", RISING.end_s, RISING.end_s + POOL.scale_in_cooldown_s)
+"""The load is steady, but the pool may not yet give back what the rise has added."""
+SETTLED = Period("settled", STEADY.end_s, STEADY.end_s + 300)
 QUICK_S = 80.0
 ENOUGH_PERCENT = 90.0
 """Instances are enough if the load would use at most this much of their quota."""
 
 
-def report(emit: Emit, load: str, recording: Recording) -> None:
-    """Emit the results of the rise and, if the run was long enough, those of the steady state."""
-    params = {"load": load}
+def report(emit: Emit, scenario: str, recording: Recording) -> None:
+    """Emit the results of one of RISES and, if the run was long enough, those of the periods after it."""
+    params = {"load": scenario}
+    instance_cores = RISES[scenario].instance_cores
     samples = recording.samples
-    has_steady_state = recording.duration_s >= SETTLING_S + STEADY_S
-    settled = [each for each in samples if each.at_s >= SETTLING_S]
-    # Before the steady state, the CPU time includes the starts of instances.
-    cpu_s_each = _cpu_s_per_request(settled, recording.requests) if has_steady_state else recording.quiet_cpu_s_each
+    has_settled = recording.duration_s >= SETTLED.end_s
+    steady = [each for each in samples if STEADY.includes(each.at_s)]
+    settled = [each for each in samples if SETTLED.includes(each.at_s)]
+    # During the rise, the CPU time includes the starts of instances.
+    cpu_s_each = _cpu_s_per_request(settled, recording.requests) if has_settled else recording.quiet_cpu_s_each
 
-    full_instances = recording.requests_per_s * cpu_s_each / INSTANCE_CORES
+    full_instances = recording.requests_per_s * cpu_s_each / instance_cores
     enough = math.ceil(100 * full_instances / ENOUGH_PERCENT)
     enough_s = next((each.at_s for each in samples if each.serving >= enough), math.inf)
     started_s = next((each.at_s for each in samples if each.instances > samples[0].instances), math.inf)
@@ -36,18 +54,17 @@ def report(emit: Emit, load: str, recording: Recording) -> None:
     emit(OURS, "instances_max", max(each.instances for each in samples), "instances", params)
     emit(OURS, "scale_out_s", started_s, "s", params)
     emit(OURS, "enough_instances_s", enough_s, "s", params)
-
-    rising = [each for each in recording.requests if each.due_s < SETTLING_S]
-    emit(OURS, "not_in_time_percent", _not_in_time_percent(rising), "%", {**params, "during": "rise"})
     emit(OURS, "failed", sum(each.outcome is Outcome.FAILED for each in recording.requests), "requests", params)
     emit(OURS, "alerts_firing", max(each.alerts_firing for each in samples), "alerts", params)
-    if not has_steady_state:
-        return
 
-    steady = [each for each in recording.requests if each.due_s >= SETTLING_S]
-    emit(OURS, "not_in_time_percent", _not_in_time_percent(steady), "%", {**params, "during": "steady state"})
-    emit(OURS, "steady_utilization_percent", _utilization_percent(settled), "%", params)
-    emit(OURS, "instances_planned", recording.planned_instances, "instances", params)
+    periods = [RISING, STEADY, SETTLED] if has_settled else [RISING]
+    for period in periods:
+        requests = [each for each in recording.requests if period.includes(each.due_s)]
+        emit(OURS, "not_in_time_percent", _not_in_time_percent(requests), "%", {**params, "during": period.name})
+    if has_settled:
+        emit(OURS, "steady_utilization_percent", _utilization_percent(steady, instance_cores), "%", params)
+        emit(OURS, "settled_utilization_percent", _utilization_percent(settled, instance_cores), "%", params)
+        emit(OURS, "instances_planned", recording.planned_instances, "instances", params)
 
 
 def _cpu_s_per_request(samples: Sequence[Sample], requests: Sequence[Request]) -> float:
@@ -59,9 +76,9 @@ def _cpu_s_per_request(samples: Sequence[Sample], requests: Sequence[Request]) -
     return (last.cpu_s - first.cpu_s) / max(1, count)
 
 
-def _utilization_percent(samples: Sequence[Sample]) -> float:
+def _utilization_percent(samples: Sequence[Sample], instance_cores: float) -> float:
     instance_s = sum(before.instances * (after.at_s - before.at_s) for before, after in pairwise(samples))
-    return 100 * (samples[-1].cpu_s - samples[0].cpu_s) / (instance_s * INSTANCE_CORES)
+    return 100 * (samples[-1].cpu_s - samples[0].cpu_s) / (instance_s * instance_cores)
 
 
 def _not_in_time_percent(requests: Sequence[Request]) -> float:
