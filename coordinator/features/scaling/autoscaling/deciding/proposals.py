@@ -25,6 +25,10 @@ HEADROOM_TOLERANCE = 1.3
 It exceeds TOLERANCE, because a variance is a noisier estimate than a mean.
 """
 BURST_TOLERANCE = 1.25
+UNDERUSED_FACTOR = 60 / 70
+"""A pool whose long mean is below this multiple of the target gives up an instance: 60% for a target of 70%."""
+ONE_FEWER_TOLERANCE = 75 / 70
+"""It does so if the others would stay within this multiple. That is below TOLERANCE, so that noise adds none back."""
 PRESCALE_FACTOR = 1.3
 """The multiple of the current pool size that a forecast must exceed to start a scale-out."""
 CPU_PERCENT_MAX = 70.0
@@ -78,6 +82,16 @@ class Situation:
         """Return whether so many busy slots would exceed the target utilization."""
         return self.sizer.instances_for(slots) > self.size
 
+    @property
+    def is_underused(self) -> bool:
+        """Whether the mean demand of a scale-in cooldown is below UNDERUSED_FACTOR times the target."""
+        return not self.is_too_small_for(self.demand.long_mean / UNDERUSED_FACTOR)
+
+    @property
+    def size_for_long_mean(self) -> int:
+        """The smallest size that carries the mean demand of a scale-in cooldown within ONE_FEWER_TOLERANCE."""
+        return self.sizer.instances_for(self.demand.long_mean / ONE_FEWER_TOLERANCE)
+
 
 def propose_increases(pool: Situation) -> Iterator[Proposal]:
     """Yield every request for more instances. Of two equal ones, the earlier wins."""
@@ -88,10 +102,9 @@ def propose_increases(pool: Situation) -> Iterator[Proposal]:
         if pool.seen.metrics["queue_depth"]:
             wanted = pool.sizer.instances_for(pool.demand.current) if pool.settings.is_tracking else 1
             yield Proposal(wanted, Cause.ACTIVATION, "tasks are waiting and the pool is empty")
-    elif pool.sizer.is_elastic:
-        yield from _increase_for_utilization(pool)
     elif pool.settings.is_tracking:
-        yield from _increase_for_demand(pool)
+        tracked = _increase_for_utilization(pool) if pool.sizer.is_elastic else _increase_for_demand(pool)
+        yield from (each for each in tracked if not _undoes_decrease_for_a_burst(pool, each))
 
     for rule in pool.rules.firing(pool.seen.now_s):
         if rule.change > 0:
@@ -111,6 +124,9 @@ def propose_decreases(pool: Situation) -> Iterator[Proposal]:
             has_surplus = burst_slots * HEADROOM_TOLERANCE <= pool.slots
             if has_surplus and not pool.is_too_small_for(demand.peak * TOLERANCE):
                 yield _track(pool, Cause.TRACKING, label="peak", slots=demand.peak, burst_slots=burst_slots)
+            if _has_spare_instance(pool):
+                reason = pool.sizer.describe("lasting", demand.long_mean, pool.size)
+                yield Proposal(pool.size - 1, Cause.TRACKING, reason)
         elif pool.size == 1 and pool.sizer.instances_for(demand.peak) == 0:
             yield Proposal(0, Cause.IDLE, "no recent tasks")
 
@@ -127,6 +143,8 @@ def find_floors(pool: Situation, held_rules: Collection[str]) -> Iterator[Bound]
     """
     demand = pool.demand
     needed = pool.sizer.instances_for(max(demand.occupied, demand.peak))
+    if _has_spare_instance(pool):
+        needed = min(needed, pool.size - 1)
     yield Bound(needed, Limit.DEMAND)
     yield Bound(round(demand.resident_size_peak), Limit.RESIDENTS)
 
@@ -149,6 +167,31 @@ def find_floors(pool: Situation, held_rules: Collection[str]) -> Iterator[Bound]
     for earlier in pool.scale.decisions_since(pool.seen.wall_ms - kept_ms):
         if earlier.rule == Cause.PREDICTIVE and earlier.after > earlier.before:
             yield Bound(earlier.after, Limit.FORECAST)
+
+
+def _has_spare_instance(pool: Situation) -> bool:
+    """Return whether a steady pool is underused only because its size was rounded up for a noisy peak."""
+    demand = pool.demand
+    fewer = pool.size - 1
+    if not pool.settings.is_tracking or fewer < 1:
+        return False
+    others_suffice = pool.size_for_long_mean <= fewer and demand.occupied <= fewer * pool.sizer.slots_each
+    # A falling load gets a larger decrease soon, which the cooldown of this one would delay.
+    is_steady = demand.long_mean / TOLERANCE <= demand.stable <= demand.long_mean * TOLERANCE
+    is_kept_for_bursts = pool.sizer.instances_for(demand.peak) < fewer
+    return pool.is_underused and others_suffice and is_steady and not is_kept_for_bursts
+
+
+def _undoes_decrease_for_a_burst(pool: Situation, increase: Proposal) -> bool:
+    """Return whether an increase would bring back one instance for a burst that the pool can carry without it."""
+    demand = pool.demand
+    has_shrunk_last = pool.scale.scaled_in_ms > pool.scale.scaled_out_ms
+    if not has_shrunk_last or increase.wanted > pool.size + 1:
+        return False
+    is_overloaded = demand.lasting > pool.slots or pool.is_too_small_for(demand.stable / BURST_TOLERANCE)
+    # The long mean of an underused pool would take minutes to show a rise.
+    has_right_size = pool.size_for_long_mean <= pool.size and not pool.is_underused
+    return has_right_size and not is_overloaded
 
 
 def _increase_for_demand(pool: Situation) -> Iterator[Proposal]:

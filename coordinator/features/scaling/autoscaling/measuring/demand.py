@@ -42,6 +42,8 @@ class Demand(NamedTuple):
     """The highest mean of `occupied` over half a scale-in cooldown. A longer period trails a falling load."""
     long_peak: float
     """The highest mean of `occupied` over a whole scale-in cooldown, which bridges the pauses of a bursty load."""
+    long_mean: float
+    """The mean of `occupied` over a whole scale-in cooldown."""
     highest: float
     """The highest `current` over a whole scale-in cooldown."""
     headroom: Headroom
@@ -76,6 +78,7 @@ class DemandTracker:
         self._occupied = MeanWindow(settings.window_s)
         self._peak = PeakWindow(settings.scale_in_cooldown_s / 2)
         self._long_peak = PeakWindow(settings.observation_s)
+        self._long_mean = MeanWindow(settings.observation_s)
         self._highest = PeakWindow(settings.observation_s)
         self._resident_peak = PeakWindow(settings.observation_s)
         self._detection_s = settings.burst_window_s
@@ -131,6 +134,7 @@ class DemandTracker:
             occupied=occupied,
             peak=self._peak.add(now_s, mean_occupied),
             long_peak=self._long_peak.add(now_s, mean_occupied),
+            long_mean=self._long_mean.add(now_s, occupied),
             highest=self._highest.add(now_s, current),
             headroom=self._bursts.add(now_s, current, stable, lead_s=lead_s, sla_s=self._sla_s),
             observed_s=now_s - self._started_s,

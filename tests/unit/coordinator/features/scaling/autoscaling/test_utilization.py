@@ -234,6 +234,54 @@ def test_noise_does_not_resize_the_pool() -> None:
     assert not pool.changes
 
 
+def chat_in_waves(pool: ChatPool, *, minutes: int, turns: float) -> None:
+    """Offer a load that is a tenth above its mean in one minute, and as much below it in the next."""
+    for _ in range(minutes // 2):
+        pool.chat(60, 1.1 * turns)
+        pool.chat(60, 0.9 * turns)
+
+
+@pytest.mark.parametrize(
+    ("size", "turns", "sizes"),
+    [
+        pytest.param(5, 270, [4], id="55 % becomes 68 %"),
+        pytest.param(12, 690, [11], id="59 % becomes 64 %"),
+        pytest.param(5, 300, [], id="61 % is in the band"),
+        pytest.param(3, 160, [], id="55 % would become 81 %"),
+        pytest.param(1, 30, [], id="the last instance"),
+    ],
+)
+def test_a_pool_under_the_band_gives_up_one_instance(size: int, turns: int, sizes: list[int]) -> None:
+    """The busier minutes alone would keep it."""
+    pool = ChatPool(size)
+    chat_in_waves(pool, minutes=30, turns=turns)
+    assert [after for _, after, _ in pool.changes] == sizes
+
+
+@pytest.mark.parametrize(
+    ("seconds", "turns", "is_undone"),
+    [
+        pytest.param(30, 370, False, id="a burst"),
+        pytest.param(180, 330, True, id="a lasting rise"),
+        pytest.param(30, 440, True, id="refused turns"),
+    ],
+)
+def test_a_single_burst_does_not_undo_a_decrease(seconds: int, turns: int, is_undone: bool) -> None:
+    pool = ChatPool(5)
+    pool.chat(700, 230)
+    assert pool.scale.desired == 4
+    pool.chat(300, 270)
+    pool.chat(seconds, turns)
+    assert (pool.scale.desired > 4) == is_undone
+
+
+def test_a_rise_after_a_quiet_time_is_not_taken_for_a_burst() -> None:
+    pool = ChatPool(2)
+    pool.chat(700, 20)
+    pool.chat(30, 95)
+    assert [after for _, after, _ in pool.changes] == [1, 2]
+
+
 def test_a_spike_of_cpu_time_adds_nothing() -> None:
     """A first turn imports its libraries."""
     pool = ChatPool(1)
