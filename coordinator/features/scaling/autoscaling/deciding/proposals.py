@@ -20,7 +20,7 @@ from coordinator.features.scaling.autoscaling.model import Limit, PoolScale
 TOLERANCE = 1.125
 """The factor by which mean demand may miss the target without a resize: 62% to 79% for a target of 70%."""
 HEADROOM_TOLERANCE = 1.3
-"""The factor by which the slots needed for bursts may differ from the pool's slots without a resize.
+"""The factor by which the pool's slots may exceed those needed for bursts without a decrease.
 
 It exceeds TOLERANCE, because a variance is a noisier estimate than a mean.
 """
@@ -73,11 +73,6 @@ class Situation:
         # A model rarely predicts exactly zero, and a fraction of a task must not keep an idle pool running.
         return self.sizer.slots_for_forecast(round(self.seen.forecast or 0))
 
-    @property
-    def forecast_size(self) -> int:
-        """The size that the forecast needs; 0 without a forecast."""
-        return self.sizer.instances_for(self.forecast_slots)
-
     def is_too_small_for(self, slots: float) -> bool:
         """Return whether so many busy slots would exceed the target utilization."""
         return self.sizer.instances_for(slots) > self.size
@@ -125,7 +120,7 @@ def propose_decreases(pool: Situation) -> Iterator[Proposal]:
             if has_surplus and not pool.is_too_small_for(demand.peak * TOLERANCE):
                 yield _track(pool, Cause.TRACKING, label="peak", slots=demand.peak, burst_slots=burst_slots)
             if _has_spare_instance(pool):
-                reason = pool.sizer.describe("lasting", demand.long_mean, pool.size)
+                reason = pool.sizer.describe("steady", demand.long_mean, pool.size)
                 yield Proposal(pool.size - 1, Cause.TRACKING, reason)
         elif pool.size == 1 and pool.sizer.instances_for(demand.peak) == 0:
             yield Proposal(0, Cause.IDLE, "no recent tasks")
@@ -161,7 +156,7 @@ def find_floors(pool: Situation, held_rules: Collection[str]) -> Iterator[Bound]
         if name not in held_rules:
             yield Bound(pool.size, f"rule {name}")
 
-    yield Bound(math.ceil(pool.forecast_size / PRESCALE_FACTOR), Limit.FORECAST)
+    yield Bound(pool.sizer.instances_for(pool.forecast_slots / TOLERANCE), Limit.FORECAST)
     # The forecast moves past a short peak before that peak arrives, so keep what it has added until then.
     kept_ms = (FORECAST_HORIZON_S + pool.settings.window_s) * 1_000
     for earlier in pool.scale.decisions_since(pool.seen.wall_ms - kept_ms):
@@ -200,15 +195,12 @@ def _increase_for_demand(pool: Situation) -> Iterator[Proposal]:
     knows_burst = demand.observed_s >= pool.settings.burst_window_s
     knows_mean = demand.observed_s >= pool.settings.window_s
     burst_slots = pool.sizer.with_headroom(demand.stable, demand)
-    lacks_headroom = burst_slots / HEADROOM_TOLERANCE > pool.slots
 
     if is_above_target and knows_burst and pool.is_too_small_for(demand.burst / BURST_TOLERANCE):
         # An average lags behind a step, and the cooldown allows no second try. So size for the latest sample.
         yield _track(pool, Cause.BURST, label="current", slots=demand.current, burst_slots=burst_slots)
     elif is_above_target and knows_mean and pool.is_too_small_for(demand.stable / TOLERANCE):
         yield _track(pool, Cause.TRACKING, label="mean", slots=demand.higher_mean, burst_slots=burst_slots)
-    elif knows_mean and lacks_headroom and not demand.has_stalled_tasks:
-        yield _track(pool, Cause.TRACKING, label="mean", slots=demand.stable, burst_slots=burst_slots)
 
 
 def _increase_for_utilization(pool: Situation) -> Iterator[Proposal]:
@@ -217,11 +209,11 @@ def _increase_for_utilization(pool: Situation) -> Iterator[Proposal]:
     if not pool.is_too_small_for(demand.current):
         return
     burst_slots = pool.sizer.with_headroom(demand.stable, demand)
-    # A batch that arrived at once is only a backlog by now, which the latest sample shows before the mean does.
-    recent = min(demand.burst, TOLERANCE * demand.current)
     # A few seconds of random arrivals are easily a tenth off. Too few instances are corrected after one cooldown, but
     # too many only after five minutes. So these seconds need only fit into the tolerance.
-    for_recent = _track(pool, Cause.TRACKING, label="current", slots=recent, burst_slots=burst_slots, excess=TOLERANCE)
+    for_recent = _track(
+        pool, Cause.TRACKING, label="current", slots=demand.burst, burst_slots=burst_slots, excess=TOLERANCE
+    )
     knows_burst = demand.observed_s >= 2 * pool.settings.burst_window_s
     if knows_burst and pool.is_too_small_for(demand.lasting / BURST_TOLERANCE):
         yield for_recent._replace(rule=Cause.BURST)
@@ -231,14 +223,13 @@ def _increase_for_utilization(pool: Situation) -> Iterator[Proposal]:
     is_rising = demand.current > demand.burst and pool.is_too_small_for(demand.current / BURST_TOLERANCE)
     if is_rising or demand.observed_s < pool.settings.window_s:
         return
-    lacks_headroom = burst_slots / HEADROOM_TOLERANCE > pool.slots and not demand.has_stalled_tasks
-    if lacks_headroom or pool.is_too_small_for(demand.stable / TOLERANCE):
+    if pool.is_too_small_for(demand.stable / TOLERANCE):
         for_mean = _track(pool, Cause.TRACKING, label="mean", slots=demand.stable, burst_slots=burst_slots)
         yield max(for_mean, for_recent, key=lambda each: each.wanted)
 
 
 def _increase_for_forecast(pool: Situation) -> Iterator[Proposal]:
-    wanted = pool.forecast_size
+    wanted = pool.sizer.instances_for(pool.forecast_slots)
     # The forecast follows busy slots, including those that only wait for a provider.
     if wanted <= pool.size or pool.demand.has_stalled_tasks:
         return

@@ -197,6 +197,22 @@ def test_a_forecast_only_scales_out(policy: str, forecast: float, size: int) -> 
     assert pool.scale.desired == size
 
 
+def test_a_pool_keeps_what_the_forecast_needs() -> None:
+    """The load has fallen, but is expected back."""
+    pool = ScaledPool(10)
+    pool.forecast = 62
+    pool.run(2_000, 7)
+    assert [after for _, after, _ in pool.changes] == [8]
+
+
+def test_a_rule_that_is_about_to_fire_vetoes_scale_in() -> None:
+    """Few slots are busy, but the memory has just become short."""
+    pool = ScaledPool(4)
+    pool.run(250, 4)
+    pool.run(100, 4, memory_percent=90)
+    assert pool.changes == []
+
+
 @pytest.mark.parametrize(("unmanaged", "is_emergency"), [(3, False), (2, True)])
 def test_an_emergency_needs_an_instance_that_can_be_replaced(unmanaged: int, is_emergency: bool) -> None:
     pool = ScaledPool(3)

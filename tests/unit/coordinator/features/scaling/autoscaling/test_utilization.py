@@ -258,6 +258,14 @@ def test_a_pool_under_the_band_gives_up_one_instance(size: int, turns: int, size
     assert [after for _, after, _ in pool.changes] == sizes
 
 
+def test_a_forecast_of_the_same_load_does_not_keep_the_spare_instance() -> None:
+    """Four instances are at 72 %, so the forecast alone would round up to five."""
+    pool = ChatPool(5)
+    pool.forecast = 285
+    chat_in_waves(pool, minutes=30, turns=285)
+    assert [after for _, after, _ in pool.changes] == [4]
+
+
 @pytest.mark.parametrize(
     ("seconds", "turns", "is_undone"),
     [
