@@ -25,6 +25,7 @@ from coordinator.common.runtime.accounts import check_access
 from coordinator.common.runtime.data_format import DAEMON_FILES
 from coordinator.common.runtime.endpoints import worker_endpoints
 from coordinator.common.runtime.files import read_if_exists
+from coordinator.common.runtime.heap import without_garbage_collection
 from coordinator.common.runtime.lock import DirectoryLock
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.tls import certificates
@@ -36,7 +37,6 @@ from worker_agent.cluster.session.contact import LeaderContact
 from worker_agent.common.link.client import Links
 from worker_agent.common.link.relay import Relays
 from worker_agent.common.process.confinement.plan import app_directory, plan_confinement, releases_directory
-from worker_agent.common.process.heap import without_garbage_collection
 from worker_agent.link_methods import LINK_METHODS
 from worker_agent.tasks.releases.store import ReleaseStore
 

@@ -13,7 +13,6 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -28,24 +27,10 @@ from coordinator.common.runtime.build import build_version, version_option
 from coordinator.common.runtime.data_format import check_daemon_directory
 from coordinator.common.runtime.entry_point import fail, new_event_loop, on_stop_signal
 from coordinator.common.runtime.files import named_working_directory
+from coordinator.common.runtime.heap import collect_when_due, shorten_collections
 from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.common.runtime.reload import Reloader
 from coordinator.features.scaling.provisioning.stopping import withdraw_stop
-
-if TYPE_CHECKING:
-    from coordinator.server.daemon import MasterDaemon
-
-GC_THRESHOLD_0 = 5_000
-"""Generation 0 threshold. A collection takes up to 10 ms on a slow host. It cannot be disabled, because half of the
-objects that gRPC creates per call are in cycles.
-"""
-GC_THRESHOLD_1 = 5
-"""Generation 1 threshold. A collection takes up to 40 ms. With 50,000 objects at a time it took 0.1 s on an idle host
-and paused a leader for 0.4 s on a busy one.
-"""
-COLLECT_ALL_S = 3_600.0
-"""Interval between full collections, which the leader skips."""
-NEVER = 1 << 30
 
 _log = logging.getLogger(__name__)
 
@@ -129,8 +114,11 @@ async def _run(
     on_stop_signal(lambda _: stop_requested.set())
     master = MasterDaemon(config, master_id, machine=machine)
     await master.start()
-    _shorten_collections()
-    collecting = asyncio.create_task(_collect_all(master))
+    gc.collect()
+    gc.freeze()
+    shorten_collections()
+    # A leader must always send heartbeats. With 65,536 cached results, a full collection takes up to 0.25 s.
+    collecting = asyncio.create_task(collect_when_due(can_be_quiet=lambda: not master.leads))
     reloading = asyncio.create_task(reloader.run(master.reload))
     failed = asyncio.create_task(master.wait_failed())
     signalled = asyncio.create_task(stop_requested.wait())
@@ -145,27 +133,6 @@ async def _run(
     if failed.done():
         await failed
     failed.cancel()
-
-
-def _shorten_collections() -> None:
-    """Keep garbage collection pauses short and rare.
-
-    Objects created at startup are frozen. The threshold is above Python's default of 700, since the state has no cycles
-    and reference counting frees it, but low enough that a pause does not delay a heartbeat. Automatic full collections
-    are disabled in favor of `_collect_all`: with 65,536 cached results one takes 0.25 s, about an election timeout, and
-    would run once a minute under load.
-    """
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(GC_THRESHOLD_0, GC_THRESHOLD_1, NEVER)
-
-
-async def _collect_all(master: MasterDaemon) -> None:
-    """Run a full collection periodically, unless this master is the leader."""
-    while True:
-        await asyncio.sleep(COLLECT_ALL_S)
-        if not master.leads:
-            gc.collect()
 
 
 def _exit_process() -> None:

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError
-from worker_agent.common.process.heap import without_garbage_collection
+from coordinator.common.runtime.heap import without_garbage_collection
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.accounts import PREFIXES, Accounts, Api
 from worker_agent.runtime.llm.chat.loading import chat_client, import_client_class

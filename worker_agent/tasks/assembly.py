@@ -19,6 +19,7 @@ from coordinator.api.v1.session_pb2 import NodeMetrics
 from coordinator.apps.deployments.storage import ArchiveStorage
 from coordinator.client import AsyncClusterClient
 from coordinator.common.runtime.background import run_in_background
+from coordinator.common.runtime.heap import import_in_thread
 from coordinator.common.runtime.threads import in_thread
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from worker_agent.cluster.assembly import ClusterParts, TaskHooks
@@ -26,7 +27,6 @@ from worker_agent.cluster.blobs.service import BlobService
 from worker_agent.cluster.context import WorkerContext
 from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.common.process.confinement.plan import app_directory
-from worker_agent.common.process.heap import import_in_thread
 from worker_agent.common.process.stop_barrier import StopBarrier
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.tasks.load.sampler import LoadSampler

@@ -327,7 +327,7 @@ class Owner:
             for write in batch.state_writes:
                 self.context.overlay.drop(write)
         self.subscribers.close()
-        # The parts refer to each other, and a quiet worker can go for days without a full garbage collection.
+        # The parts refer to each other, and a worker can go for hours without a full garbage collection.
         for tenant in self.tenants.by_name.values():
             self._forget(tenant)
         self.tenants.close()
