@@ -22,6 +22,7 @@ thread of one of 1,500 users. Three P0 turns a second, of 5 tokens, run beside a
 
 As each scenario ends, a line on standard error has its results, with delays as p50/p99 in milliseconds. Its last part
 is the accepted turns of each second, which shows whether they are admitted in waves.
+A scenario of over a minute also shows the peak memory of each minute. Use `--seconds 1200` to see that it stays level.
 """
 
 from __future__ import annotations

@@ -72,6 +72,15 @@ class CoreMeter:
         return dict(sorted(shares.items(), reverse=True))
 
 
+def resident_mib(server: psutil.Process) -> dict[str, float]:
+    """Return the resident memory of each kind of a server's processes. A shared page counts in each process."""
+    sizes_mib: defaultdict[str, float] = defaultdict(float)
+    for process in family(server):
+        with suppress(psutil.NoSuchProcess):
+            sizes_mib[_kind(process)] += process.memory_info().rss / (1 << 20)
+    return sizes_mib
+
+
 def _cpu_times_s() -> dict[psutil.Process, float]:
     used_s = {}
     for process in family(psutil.Process()):

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from tools.benchmarks.overload.clients import HttpClient, run_over_grpc
-from tools.benchmarks.overload.cores import CoreMeter, spin_ms
+from tools.benchmarks.overload.cores import CoreMeter, resident_mib, spin_ms
 from tools.benchmarks.overload.report import Quantity, Report
 from tools.benchmarks.overload.servers import Server
 from tools.benchmarks.overload.turn import Turn, arrival_times
@@ -29,6 +29,7 @@ BURST_TURNS = 60
 BURST_TOKENS = 50
 BURST_S = 0.05
 SHORT_CLIENTS = 64
+MEMORY_INTERVAL_S = 10.0
 
 Send = Callable[[Turn], Awaitable[None]]
 Beside = Callable[[Report], Coroutine[None, None, None]]
@@ -128,8 +129,21 @@ async def _observing(server: Server, duration_s: float) -> AsyncIterator[Report]
     speed_ms = spin_ms(server.cores)
     meter = CoreMeter(server.process)
     report = Report(begun_s=time.monotonic() + LEAD_S, duration_s=duration_s, spin_ms=speed_ms)
-    yield report
+    watching = asyncio.create_task(_watch_memory(server, report))
+    try:
+        yield report
+    finally:
+        watching.cancel()
     report.cores = await asyncio.to_thread(meter.shares)
+
+
+async def _watch_memory(server: Server, report: Report) -> None:
+    while True:
+        await asyncio.sleep(MEMORY_INTERVAL_S)
+        minute = int((time.monotonic() - report.begun_s) // 60)
+        for kind, size_mib in (await asyncio.to_thread(resident_mib, server.process)).items():
+            peaks_mib = report.memory_mib.setdefault(kind, {})
+            peaks_mib[minute] = max(size_mib, peaks_mib.get(minute, 0))
 
 
 def _plan(load: Load, trial: Trial, report: Report) -> None:

@@ -36,6 +36,8 @@ class Report:
     flood_turns: list[Turn] = field(default_factory=list)
     harness_lags_s: list[float] = field(default_factory=list)
     cores: dict[str, float] = field(default_factory=dict)
+    memory_mib: dict[str, dict[int, float]] = field(default_factory=dict)
+    """By kind of process, the most resident memory in each minute."""
     own_values: dict[str, Quantity] = field(default_factory=dict)
     """The metrics that only this scenario has. So are the next two."""
     own_delays_s: dict[str, list[float]] = field(default_factory=dict)
@@ -71,7 +73,7 @@ class Report:
         emit(system, "spin_ms", self.spin_ms, "ms", params)
 
     def describe(self) -> str:
-        """Return the results in one line, and below it the commonest reasons for lost work."""
+        """Return the results in one line, and below it the commonest reasons for lost work, and the memory."""
         values = [f"{metric}={round(quantity.value, 2):g}" for metric, quantity in self._values().items()]
         delays = [
             f"{metric}={_quantile(samples, 0.5):.0f}/{_quantile(samples, 0.99):.0f}"
@@ -82,7 +84,12 @@ class Report:
         seconds = [str(count) for count in self.accepted_each_second()]
         line = " | ".join(" ".join(part) for part in (values, delays, machine, seconds))
         losses = [f"    LOST {count}: {reason:.300}" for reason, count in self.failures().most_common(3)]
-        return "\n".join([line, *losses])
+        memory = [
+            f"    MiB of {kind} in each minute: " + " ".join(f"{peak:.0f}" for peak in peaks.values())
+            for kind, peaks in self.memory_mib.items()
+            if len(peaks) > 1
+        ]
+        return "\n".join([line, *losses, *memory])
 
     def _values(self) -> dict[str, Quantity]:
         calls = self.p0_turns
