@@ -18,7 +18,7 @@ from worker_agent.errors import Suspended, Throttled
 
 T = TypeVar("T")
 
-# Slots and the executor's permits limit concurrency.
+# The pools' slots limit concurrency.
 # A limit here could deadlock plain handlers that wait for their steps or children.
 _THREADS = ThreadPoolExecutor(sys.maxsize, "handler")
 _deputy: contextvars.ContextVar[tuple[object, object]] = contextvars.ContextVar("deputy", default=(None, None))

@@ -50,8 +50,6 @@ class PoolNeeds:
     """Whether the app has set its slots or its processes."""
     batch_slots: int
     """The number of slots needed to fill two of the pool's largest batches."""
-    plain_tasks: list[str]
-    """The names of the pool's tasks with synchronous handlers. Each of their attempts occupies an OS thread."""
 
 
 class Load(Request[tuple[str, dict[str, PoolNeeds]]]):

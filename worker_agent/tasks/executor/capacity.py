@@ -4,10 +4,11 @@ A turn that waits for a model costs almost nothing, so a pool has hundreds of sl
 a pool is *elastic*. Its slots protect nothing, so what is scarce has a bound of its own:
 
     memory      permits, which grow in steps while there is room; slots are withdrawn while the machine is nearly full
-    threads     permits for plain handlers
     sandboxes   permits, by the machine's memory; residents.py has the rule for residents
     CPU         processes/growth.py starts more processes, and credit.py limits how fast attempts start
     isolation   processes, by the machine's memory
+
+A plain handler has a thread for as long as it has a slot. Its only limit is the slots, from which waits are predicted.
 """
 
 from __future__ import annotations
@@ -33,11 +34,6 @@ UNMEASURED_TASK_BYTES = 64 << 20
 With 4 GiB to spare, the number of running tasks thus grows by up to 128 a second, which is about as many turns as one
 core can start.
 """
-PLAIN_HANDLERS_MAX = 64
-"""The limit on synchronous (plain `def`) handlers that run at once in elastic pools, each in its own thread.
-
-A CPU-bound thread holds the GIL for 5 ms at a time, so each one delays its process's event loop by that much.
-"""
 SANDBOX_BYTES = 256 << 20
 """The machine memory budgeted per concurrent sandbox. This is typical use, and far below a sandbox's limit."""
 ISOLATED_BYTES = 512 << 20
@@ -53,19 +49,16 @@ _log = logging.getLogger(__name__)
 
 
 class Capacity:
-    """The concurrency limits of one instance: slots per pool, and permits for memory, threads and sandboxes.
+    """The concurrency limits of one instance: slots per pool, and permits for memory and sandboxes.
 
     `memory_bytes` is the total memory of the machine or container.
     """
 
     def __init__(self, settings: WorkerSettings, memory_bytes: float) -> None:
         self.memory = Permits(DEFAULT_SLOTS)
-        self.threads = Permits(PLAIN_HANDLERS_MAX)
         self.sandboxes = Permits(max(DEFAULT_SLOTS, int(memory_bytes // SANDBOX_BYTES)))
         self.isolated_max = min(max(ISOLATED_MIN, int(memory_bytes // ISOLATED_BYTES)), ISOLATED_MAX)
         self.elastic_pools: set[str] = set()
-        self.plain_tasks: set[str] = set()
-        """The names of the elastic pools' synchronous handlers, whose attempts need a permit from `threads`."""
         self.available_bytes = memory_bytes
         """How much more memory the instance can use."""
         self._memory_bytes = memory_bytes
@@ -85,19 +78,15 @@ class Capacity:
         return max(self._elastic_slots, needs.slots)
 
     def adopt(self, pools: dict[str, PoolNeeds]) -> None:
-        """Store the pool requirements of a newly loaded app version, and update `elastic_pools` and `plain_tasks`."""
+        """Store the pool requirements of a newly loaded app version, and update `elastic_pools`."""
         self._pools = pools
         self.elastic_pools = {name for name, needs in pools.items() if self.slots(name, needs) > needs.slots}
-        self.plain_tasks = {task for name in self.elastic_pools for task in pools[name].plain_tasks}
 
     def permits_share(self) -> float:
-        """Return the fraction in use of the thread permits or the sandbox permits, whichever is higher.
-
-        Return 1 if any attempt is waiting for a memory permit.
-        """
+        """Return the fraction of the sandbox permits in use, or 1 if any attempt is waiting for a memory permit."""
         if self.memory.has_queue:  # Their limit follows the running tasks, so only a queue shows a shortage.
             return 1.0
-        return max(each.count_running() / each.limit for each in (self.threads, self.sandboxes))
+        return self.sandboxes.count_running() / self.sandboxes.limit
 
     def note_memory(self, *, own_bytes: float, host_available_bytes: float, process_bytes: float = 0) -> None:
         """Record a memory measurement, decide whether memory is short, and resize the memory permits.

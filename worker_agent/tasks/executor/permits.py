@@ -1,4 +1,4 @@
-"""Share something that is scarcer than slots, such as threads, among the attempts of an instance.
+"""Share something that is scarcer than slots, such as sandboxes, among the attempts of an instance.
 
 The rules are those of owners/slots.py. The most urgent class goes first, and then the user with the fewest permits.
 A fifth is kept for users who have none, and half for attempts that are not waiting out a provider's outage.

@@ -51,7 +51,7 @@ class AppLoad(NamedTuple):
     """The fraction of slots in use in the instance's fullest pool."""
     groups: Sequence[HandlerGroup] = ()
     elastic_share: float = 0.0
-    """The highest used fraction among the limits on the instance's elastic pools, such as the limit on threads."""
+    """The highest used fraction among the limits on the instance's elastic pools, such as the limit on sandboxes."""
     is_stateless: bool = False
     is_settled: bool = False
     """Whether the instance is serving one version of its app, and loading no other."""

@@ -17,7 +17,6 @@ from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.common.process.cgroup_limits import read_limits
-from worker_agent.tasks.executor.capacity import PLAIN_HANDLERS_MAX
 
 APP = "tests.support.apps.crowd:app"
 SMALL_MACHINE = """
@@ -104,29 +103,39 @@ def test_turns_are_refused_while_handlers_block_their_loops(
 
 
 @pytest.mark.full
-def test_plain_handlers_wait_for_a_thread_without_stopping_others(client: ClusterClient, end: Path) -> None:
-    """The wait is no part of a timeout, but a deadline ends it. Parents that fill all threads do not deadlock."""
-    tasks = submit(client, "await_child", PLAIN_HANDLERS_MAX + 6, end)
-    wait_until(lambda: count_started(tasks) >= PLAIN_HANDLERS_MAX, "all threads are taken")
-    hurried = client.tasks.submit("hurry", user="ann")
-    with pytest.raises(TaskError):
-        client.tasks.submit("hurry", user="bob", deadline_s=2).result(WAIT_S)
-    assert client.tasks.submit("process_id", {"wait_s": 0}, user="ann").result(WAIT_S)
-    assert count_started(tasks) == PLAIN_HANDLERS_MAX
+def test_a_plain_task_with_a_deadline_starts_if_the_status_shows_a_free_slot(client: ClusterClient, end: Path) -> None:
+    """A deadline is checked against the slots, so a lower limit on threads would let accepted tasks expire."""
+    tasks = [
+        client.tasks.submit("block", {"end": str(end)}, user=f"user{number}", deadline_s=10 * WAIT_S)
+        for number in range(200)
+    ]
+    wait_until(lambda: count_started(tasks) == len(tasks), "all have started")
+    assert count_running(client) == len(tasks)
+    assert client.tasks.submit("hurry", user="ann").result(WAIT_S) == 1
     end.touch()
-    assert hurried.result(WAIT_S) == 1
     for task in tasks:
         task.result(WAIT_S)
 
 
 @pytest.mark.full
+def test_plain_parents_that_fill_the_slots_do_not_deadlock(tmp_path: Path, end: Path) -> None:
+    """A parent keeps its thread while it waits for its child, but not its slot."""
+    with app_cluster(tmp_path, APP, workers=1, slots=12) as cluster:
+        tasks = submit(cluster.client(), "await_child", 20, end)
+        wait_until(lambda: count_started(tasks) >= 10, "the slots are taken")
+        end.touch()
+        for task in tasks:
+            task.result(WAIT_S)
+
+
+@pytest.mark.full
 def test_a_task_that_always_crashes_is_found_among_many_that_go_on(client: ClusterClient, end: Path) -> None:
     """The others may not fail even once, and most of them are interrupted only by the first crash."""
-    tasks = submit(client, "stand_by", PLAIN_HANDLERS_MAX, end)
+    tasks = submit(client, "stand_by", 64, end)
     wait_until(lambda: count_started(tasks) == len(tasks), "all have started")
     culprit = client.tasks.submit("crash", user="ann")
     wait_until(lambda: len(culprit.get().attempts) >= 3, "its group has crashed too")
-    assert client.tasks.submit("hurry", user="bob").result(WAIT_S) == 1, "the retries hold no thread permits"
+    assert client.tasks.submit("hurry", user="bob").result(WAIT_S) == 1, "other tasks still start"
     end.touch()
     with pytest.raises(TaskError, match="process died"):
         culprit.result(WAIT_S)

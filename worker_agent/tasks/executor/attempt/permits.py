@@ -1,4 +1,4 @@
-"""Wait for the memory, the thread or the sandbox that an attempt of an elastic pool needs (../capacity.py).
+"""Wait for the memory or the sandbox that an attempt of an elastic pool needs (../capacity.py).
 
 Invariant: such a wait counts neither towards the task's timeout nor as a hang. Its deadline still holds.
 """
@@ -26,7 +26,6 @@ class AttemptPermits:
     ) -> None:
         assignment = state.assignment
         self.is_awaiting_start = False
-        self._needs_thread = assignment.name in capacity.plain_tasks
         self._capacity = capacity
         self._claimant = Claimant(
             user=assignment.user,
@@ -39,18 +38,12 @@ class AttemptPermits:
         self._reporter = reporter
 
     async def take_for_start(self) -> None:
-        """Acquire a thread permit if the handler is synchronous, and then a memory permit. P0 attempts need neither."""
+        """Acquire a memory permit. P0 attempts need none."""
         if self._claimant.priority == TASK_PRIORITY_P0:  # A caller on the phone cannot wait for other tasks to end.
             return
-        # The thread comes first, so that attempts which wait for one keep no memory from the others.
-        needed = [self._capacity.threads] if self._needs_thread else []
-        needed.append(self._capacity.memory)
-        for permits in needed:
-            granted = permits.request(self._claimant)
-            if granted:
-                await self._wait_to_start(granted)
-
-    async def _wait_to_start(self, granted: asyncio.Future[None]) -> None:
+        granted = self._capacity.memory.request(self._claimant)
+        if not granted:
+            return
         self.is_awaiting_start = True
         self._limit.start()  # Paused, it still ends the attempt at its deadline.
         try:
@@ -65,9 +58,8 @@ class AttemptPermits:
             await self._wait(granted)
 
     def may_await_provider(self) -> bool:
-        """Return whether the attempt may keep its thread and sandbox permits while it waits out a provider's outage."""
-        capacity = self._capacity
-        return all(each.may_await_provider(self._claimant) for each in (capacity.threads, capacity.sandboxes))
+        """Return whether the attempt may keep its sandbox permit while it waits out a provider's outage."""
+        return self._capacity.sandboxes.may_await_provider(self._claimant)
 
     def release_sandbox(self) -> None:
         """Give back the permit of a sandbox that has stopped."""
@@ -76,7 +68,6 @@ class AttemptPermits:
     def close(self) -> None:
         """Give back all permits."""
         self._capacity.memory.release(self._claimant)
-        self._capacity.threads.release(self._claimant)
         self._capacity.sandboxes.release(self._claimant)
 
     async def _wait(self, granted: asyncio.Future[None]) -> None:

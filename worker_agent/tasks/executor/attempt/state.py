@@ -56,7 +56,7 @@ class Services:
     failures: FailureLog | None = None
     """Logs failed attempts in the worker's log; None if a terminal or a test displays them instead."""
     capacity: Capacity | None = None
-    """The instance's limits on memory, threads and sandboxes; None if there are no limits."""
+    """The instance's limits on memory and sandboxes; None if there are no limits."""
     in_memory_s: Callable[[Wait, int, int], float] = in_memory_s
     last_failed_tasks: set[str] = field(default_factory=set)
     """The handlers whose latest attempt has failed."""

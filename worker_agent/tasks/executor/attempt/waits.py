@@ -72,7 +72,6 @@ class AttemptWaits:
             capacity = self._services.capacity
             if capacity:  # Its permits do not count while it waits.
                 capacity.memory.grant()
-                capacity.threads.grant()
                 capacity.sandboxes.grant()
 
     def close(self) -> None:

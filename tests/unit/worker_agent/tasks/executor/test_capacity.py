@@ -1,4 +1,4 @@
-"""How many slots, threads, sandboxes and processes an instance allows."""
+"""How many slots, sandboxes and processes an instance allows."""
 
 from dataclasses import replace
 
@@ -12,7 +12,7 @@ from worker_agent.tasks.executor.permits import Claimant, Permits
 from worker_agent.tasks.executor.processes.growth import BUSY_S, CALM_S, Growth, ProcessLoad
 
 GIB = 1 << 30
-NEEDS = PoolNeeds(slots=10, processes=0, is_sized=False, batch_slots=0, plain_tasks=["resize"])
+NEEDS = PoolNeeds(slots=10, processes=0, is_sized=False, batch_slots=0)
 SIZED = replace(NEEDS, slots=200, is_sized=True)
 
 
@@ -36,10 +36,9 @@ def use_memory(capacity: Capacity, percent: float) -> None:
     capacity.note_memory(own_bytes=0, host_available_bytes=8 * GIB * (100 - percent) / 100)
 
 
-def test_only_elastic_pools_are_bounded_by_memory_and_threads() -> None:
+def test_only_elastic_pools_are_bounded_by_memory() -> None:
     capacity = Capacity(WorkerSettings(), 8 * GIB)
-    capacity.adopt({"default": NEEDS, "own": replace(SIZED, plain_tasks=["encode"])})
-    assert capacity.plain_tasks == {"resize"}
+    capacity.adopt({"default": NEEDS, "own": SIZED})
     use_memory(capacity, 95)
     assert (capacity.offered_slots("default", 500), capacity.offered_slots("own", 200)) == (10, 200)
     use_memory(capacity, 60)

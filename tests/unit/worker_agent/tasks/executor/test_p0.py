@@ -71,9 +71,9 @@ async def test_p0_may_use_kept_permits(priority: Priority, granted: int) -> None
 
 
 @pytest.mark.usefixtures("virtual_time")
-async def test_p0_waits_for_neither_memory_nor_a_thread() -> None:
+async def test_p0_does_not_wait_for_memory() -> None:
     """A caller on the phone cannot wait for other tasks to end."""
-    exhausted = Mock(memory=Permits(0), threads=Permits(0), plain_tasks={"work"})
+    exhausted = Mock(memory=Permits(0))
 
     async def start(priority: Priority) -> None:
         state = Mock(assignment=TaskAssignment(name="work", priority=priority))
