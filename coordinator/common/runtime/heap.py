@@ -16,10 +16,12 @@ import ctypes
 import gc
 import sys
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from importlib import import_module
-from typing import NamedTuple
+from types import MethodType
+from typing import NamedTuple, ParamSpec, TypeVar
 
 import psutil
 
@@ -38,6 +40,9 @@ WORK_CPU_S = 30.0
 """The CPU time that a process must use before a quiet moment is worth a pause. A light load needs over five minutes."""
 TRIM_INTERVAL_S = 20.0
 """Trimming takes 1 to 10 ms."""
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 _IS_INCREMENTAL = (3, 14, 0) <= sys.version_info < (3, 14, 5)
 _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None
@@ -87,6 +92,22 @@ def _measure() -> _Usage:
     with suppress(OSError, psutil.Error):  # An overloaded process may have no file descriptor left.
         resident_bytes = psutil.Process().memory_info().rss
     return _Usage(blocks=sys.getallocatedblocks(), resident_bytes=resident_bytes, cpu_s=time.process_time())
+
+
+def weakly(method: Callable[P, R]) -> Callable[P, R | None]:
+    """Wrap a bound method so that it does not keep its object alive. Once that is gone, a call does nothing.
+
+    An object that gives its own method to one of its parts would otherwise form a reference cycle.
+    """
+    assert isinstance(method, MethodType)
+    function: Callable[..., R] = method.__func__
+    reference = weakref.ref(method.__self__)
+
+    def call(*args: P.args, **kwargs: P.kwargs) -> R | None:
+        owner = reference()
+        return None if owner is None else function(owner, *args, **kwargs)
+
+    return call
 
 
 @contextmanager

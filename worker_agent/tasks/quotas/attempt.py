@@ -88,7 +88,7 @@ class AttemptQuotas:
         on_call: Callable[[JournalEntry], None],
         on_delay: Callable[[float], None],
         report_held_back: Callable[[bool], None],
-        may_wait: Callable[[], bool],
+        may_wait: Callable[[], bool | None],
     ) -> None:
         """Start with no reservations.
 

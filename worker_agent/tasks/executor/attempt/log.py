@@ -6,6 +6,7 @@ Invariant: these entries never fail a task. What does not fit is dropped.
 from __future__ import annotations
 
 from coordinator.api.v1.task_pb2 import JournalEntry
+from coordinator.common.runtime.heap import weakly
 from worker_agent.tasks.executor.attempt.log_limit import LineLimiter
 from worker_agent.tasks.executor.attempt.state import AttemptState, Services
 from worker_agent.tasks.executor.owners.link import OwnerLink
@@ -26,7 +27,7 @@ class AttemptLog:
         self._terminal = services.terminal
         self._history_bytes_max = services.settings.history_bytes_max
         self._link = link
-        self.lines = LineLimiter(self._store_line)
+        self.lines = LineLimiter(weakly(self._store_line))
 
     def write(self, unix_ms: int, text: str) -> None:
         """Add a line to the task's log, and print it in the `clusterctl dev` terminal if there is one."""

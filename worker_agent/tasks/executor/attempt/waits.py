@@ -7,6 +7,7 @@ fill the pool, and the children would never start.
 from __future__ import annotations
 
 from coordinator.api.v1.task_pb2 import Task
+from coordinator.common.runtime.heap import weakly
 from worker_agent.common.protocol.requests import Wait, Wakeup
 from worker_agent.tasks.executor.attempt.messages import PATIENCE_S
 from worker_agent.tasks.executor.attempt.provider import ProviderWaits
@@ -44,7 +45,7 @@ class AttemptWaits:
         self._awaited_children = 0
         self._services = services
         self._provider: ProviderWaits | None = None
-        self.waiter = Waiter(services.clock, self._on_wait_change)
+        self.waiter = Waiter(services.clock, weakly(self._on_wait_change))
 
     @property
     def provider(self) -> ProviderWaits:

@@ -123,6 +123,7 @@ class Held:
     """The protocol state of an attempt on this instance: its stream, lease, and unanswered writes and requests."""
 
     listener: Listener
+    """Set for as long as `is_current`."""
 
     def __init__(self, attempt_id: int, assignment: TaskAssignment, confirmed_s: float, now_s: float) -> None:
         self.id = attempt_id
@@ -459,13 +460,15 @@ class Holder:
             held.unacked_bytes -= write.size_bytes
             sent_s = write.sent_s
         _confirm(held, sent_s)
+        listener = held.listener
         if held.last_write and number >= held.last_write:
             self._forget(held)
-        held.listener.on_ack(number)
+        listener.on_ack(number)
 
     def _revoke(self, held: Held, reason: str) -> None:
+        listener = held.listener
         self._forget(held)
-        held.listener.on_revoked(reason)
+        listener.on_revoked(reason)
 
     def _forget(self, held: Held) -> None:
         del self.held[held.id]
@@ -473,6 +476,7 @@ class Holder:
             del held.stream.held[held.id]
         held.stream = None
         held.is_current = False
+        del held.listener  # It refers back to `held`.
 
     # Methods that attempts call
 

@@ -6,7 +6,6 @@ The end is sent only once it is durable, and after all output. A pipeline item i
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import NamedTuple
 
 from coordinator.api.v1.journal_pb2 import TaskRow
@@ -14,6 +13,7 @@ from coordinator.api.v1.task_pb2 import Task, TaskOutput, TaskUpdate
 from coordinator.common.model.clock import Clock
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.grpc.errors import encode_error
+from coordinator.common.runtime.heap import weakly
 from coordinator.features.tasks.model import FINAL_STATES
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.outbox import Outbox
@@ -65,7 +65,7 @@ class TaskSubscriber(Subscriber):
         """The task that is being read. For a pipeline item, it moves on to the later stages."""
         self._cursor: OutputCursor | None = None
         if after is not None:
-            self._cursor = OutputCursor(table, tenant, after=after, watch=partial(subscribers.watch, self))
+            self._cursor = OutputCursor(table, tenant, after=after, watch=weakly(self._watch))
         self._durable_source = _OWN_OUTPUT
         self._told_obstacle = ""
         self._told_notice = ""
@@ -131,6 +131,9 @@ class TaskSubscriber(Subscriber):
         if has_more:
             self._wake(self)
         return not has_more
+
+    def _watch(self, task_ids: set[str]) -> None:
+        self._subscribers.watch(self, task_ids)
 
     def _on_source_durable(self, source: _OutputSource) -> None:
         self._durable_source = source

@@ -47,7 +47,7 @@ def run_rounds(work: Callable[[], object], *, round_cpu_s: float, can_be_quiet: 
         suppress(_Finished),
     ):
         asyncio.run(heap.collect_when_due(lambda: can_be_quiet))
-    return gc.get_stats()[-1]["collections"] - before
+    return int(gc.get_stats()[-1]["collections"] - before)
 
 
 def growth_under_load(create: Callable[[], object]) -> float:

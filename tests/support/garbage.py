@@ -1,0 +1,55 @@
+"""Count what a worker's garbage collections find. The worker calls `serve` at its start, and a test `take_garbage`."""
+
+import gc
+import json
+import socket
+import threading
+from collections import Counter
+from pathlib import Path
+from types import FrameType
+
+STARTUP = """
+import sys
+if any(each.endswith("worker-agent") for each in sys.orig_argv):
+    from tests.support.garbage import serve
+    serve({directory!r})
+"""
+"""The text of a sitecustomize.py."""
+
+
+def serve(directory: str) -> None:
+    """Keep all that collections find in this process, and report it to each connection."""
+    listener = socket.create_server(("127.0.0.1", 0))
+    Path(directory, "garbage.port").write_text(str(listener.getsockname()[1]))
+
+    def answer() -> None:
+        while True:
+            connection, _ = listener.accept()
+            with connection:
+                connection.sendall(json.dumps(_collect()).encode())
+
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    threading.Thread(target=answer, daemon=True).start()
+
+
+def _collect() -> Counter[str]:
+    gc.collect()
+    found = Counter(map(_kind, gc.garbage))
+
+    # Free them, or the next collection would find them again.
+    gc.set_debug(0)
+    gc.garbage.clear()
+    gc.collect()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    return found
+
+
+def _kind(garbage: object) -> str:
+    return f"frame of {garbage.f_code.co_qualname}" if isinstance(garbage, FrameType) else type(garbage).__qualname__
+
+
+def take_garbage(directory: Path) -> Counter[str]:
+    """Return the objects that only a collection could free since the last call, by their kind."""
+    port = int((directory / "garbage.port").read_text())
+    with socket.create_connection(("127.0.0.1", port)) as connection, connection.makefile() as answer:
+        return Counter(json.load(answer))
