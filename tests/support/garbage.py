@@ -34,7 +34,7 @@ def serve(directory: str) -> None:
 
 def _collect() -> Counter[str]:
     gc.collect()
-    found = Counter(map(_kind, gc.garbage))
+    found = Counter(_kind(each) for each in gc.garbage if not _may_be_of_grpc(each))
 
     # Free them, or the next collection would find them again.
     gc.set_debug(0)
@@ -42,6 +42,11 @@ def _collect() -> Counter[str]:
     gc.collect()
     gc.set_debug(gc.DEBUG_SAVEALL)
     return found
+
+
+def _may_be_of_grpc(garbage: object) -> bool:
+    """gRPC's server leaves a small cycle for each call, which a young collection frees."""
+    return isinstance(garbage, tuple) or repr(type(garbage)).startswith(("<class 'grpc.", "<class '_cython"))
 
 
 def _kind(garbage: object) -> str:

@@ -46,7 +46,7 @@ def http(cluster: LocalCluster) -> Iterator[httpx.Client]:
 
 
 def assert_no_cycles(directory: Path, request: Callable[[], object]) -> None:
-    """Fail if each request leaves an object. gRPC leaves a few for each of the cluster's own calls."""
+    """Fail if each request leaves an object. Periodic work may leave a few."""
     request()  # The first one imports modules and fills caches.
     take_garbage(directory)
     for _ in range(REQUESTS):

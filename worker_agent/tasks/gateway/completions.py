@@ -174,6 +174,7 @@ class ChatRoutes:
             return running.result()
         finally:
             running.cancel()
+            del running  # Its exception refers to this frame, which would make a cycle.
 
 
 class _Reply:

@@ -295,6 +295,7 @@ class TaskRoutes:
                     sender.result()
             finally:
                 sender.cancel()
+                del sender  # Its exception refers to this frame, which would make a cycle.
         except ConnectionError:
             pass  # The caller is gone; the task continues.
         except Exception as error:

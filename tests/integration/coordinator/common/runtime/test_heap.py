@@ -27,7 +27,7 @@ def test_young_cycles_need_no_full_collection() -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("load", ["small_objects", "large_buffers"])
 def test_memory_stays_level_in_a_process_that_is_never_quiet(load: str) -> None:
-    """Without full collections, it would nearly triple."""
+    """Without full collections, the ratio is 2.5. With resident memory as the only measure, it is 1.8."""
     assert probe(load) < 1.2
 
 
