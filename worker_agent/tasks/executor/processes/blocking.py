@@ -3,7 +3,7 @@
     blocked for   what happens
     1 s           The process gets no new attempts. They go to another one, or wait.
     2 s           It is asked which attempts hold its loop. If its group has no other, the instance is degraded.
-    10 s          It is replaced. If that would leave others waiting in it, it is killed.
+    10 s          It is replaced. If that would leave others waiting in it, it is killed. Many threads get longer.
 
 Invariant: such a kill costs a task none of its attempts, unless it was isolated already. A holder runs again alone,
 where it may block until its timeout. Each kill isolates a task or divides a crash group, so the kills come to an end.

@@ -27,6 +27,11 @@ After the shorter UNRESPONSIVE_S, the process gets no new attempts. See blocking
 BLOCKED_S_MAX = 10.0
 """A process is replaced after its event loop has been blocked for this long. Time spent waiting for a CPU or the disk
 does not count, because on a busy machine a new process would be no faster."""
+BLOCKED_S_PER_THREAD = 0.1
+"""The limit for a process with over 100 threads, such as those of plain handlers, is this much for each.
+
+A thread that computes keeps the GIL for 5 ms at a time, and a busy loop may need it 20 times to answer a ping.
+"""
 STOPPED_S_MAX = 2.0
 """A process is killed after a signal has stopped it for this long."""
 RETIRE_MEMORY_SHARE = 0.75
@@ -62,6 +67,8 @@ class ProcessMonitor:
     ) -> None:
         self.blocked_s = 0.0
         """How long the last ping has been unanswered, excluding time spent waiting for a CPU or the disk."""
+        self.blocked_s_max = BLOCKED_S_MAX
+        """The `blocked_s` at which the process should be replaced."""
         self.used_bytes = 0
         self._process = psutil.Process(process_id)
         self._bytes_max = bytes_max
@@ -99,6 +106,7 @@ class ProcessMonitor:
         return computed_s
 
     def _on_unanswered_ping(self, computed_s: float) -> None:
+        self.blocked_s_max = max(BLOCKED_S_MAX, BLOCKED_S_PER_THREAD * self._process.num_threads())
         status = self._process.status()
         # Windows reports every live process as running, so there the status says nothing.
         is_runnable = os.name == "posix" and status in (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
