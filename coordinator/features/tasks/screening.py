@@ -28,6 +28,8 @@ REMEMBERED_MAX = 10_000
 
 Ask = Callable[[list[TaskSubmission]], Awaitable[list[TooBusy | None]]]
 """A function that asks one worker whether it would admit some turns. It returns TooBusy or None for each."""
+Hold = Callable[[float], Awaitable[None]]
+"""A function that delays a refusal for at most this many seconds."""
 
 
 class _Kind(NamedTuple):
@@ -80,11 +82,11 @@ class Screening:
         """Return whether a turn's user has just been refused."""
         return turn.user in self._refused_users
 
-    async def on_refused(self, turn: TaskSubmission, *, is_early_retry: bool, left_s: float) -> None:
-        """Record a turn's refusal. For an early retry, also sleep, for at most the caller's remaining time `left_s`."""
+    async def on_refused(self, turn: TaskSubmission, *, is_early_retry: bool, left_s: float, hold: Hold) -> None:
+        """Record a turn's refusal. Hold that of an early retry, for at most the caller's remaining time `left_s`."""
         self._refused_kinds[_kind_of(turn)] = True
         if is_early_retry:
-            await asyncio.sleep(min(EARLY_RETRY_HOLD_S, left_s))
+            await hold(min(EARLY_RETRY_HOLD_S, left_s))
         if turn.user:  # Callers without a user cannot be told apart.
             self._refused_users[turn.user] = True
 

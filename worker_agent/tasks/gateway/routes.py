@@ -13,6 +13,7 @@ import re
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager, suppress
 from datetime import datetime
+from functools import partial
 from typing import Any, TypeVar
 
 from aiohttp import web
@@ -31,7 +32,7 @@ from coordinator.common.model.errors import (
     Unreachable,
 )
 from coordinator.common.model.scope import Scope
-from coordinator.common.runtime.http.listener import admit_caller
+from coordinator.common.runtime.http.listener import admit_caller, hold_refusal
 from coordinator.common.tls import audit
 from coordinator.features.auth.tokens.model import Token, check_may_sign
 from coordinator.features.auth.tokens.user_tokens import mint_user_token
@@ -230,19 +231,20 @@ class TaskRoutes:
         admit_caller(request, f"{token.name}/{token.scope.user}" if token.scope.user else token.name)
         if token.scope.user:
             request[TOKEN_USER] = token.scope.user
-            await self._pace(token.scope.user)
+            await self._pace(request, token.scope.user)
         credential = task_pb2.TaskCredential(token=bearer_secret(request))
-        return token, self._unrestricted_router.on_behalf_of(lambda: credential)
+        return token, self._unrestricted_router.on_behalf_of(lambda: credential, hold=partial(hold_refusal, request))
 
     async def check_token(self, request: web.Request, method: str) -> Token:
         """Return a request's token if it allows `method`. An open stream repeats this, which is not a new request."""
         with audited(request, method):
             return await self._verifier.authorize(bearer_secret(request), f"/coordinator.v1.TaskService/{method}")
 
-    async def _pace(self, user: str) -> None:
+    async def _pace(self, request: web.Request, user: str) -> None:
         wait_s = self._pacer.reserve(user, asyncio.get_running_loop().time())
         if wait_s is None:
-            await asyncio.sleep(WAIT_S_MAX)  # A flood ignores Retry-After, so quick refusals would fill the loop too.
+            # A flood ignores Retry-After, so quick refusals would fill the loop too.
+            await hold_refusal(request, WAIT_S_MAX)
             raise TooBusy(TOO_MANY_REQUESTS, retry_after_s=WAIT_S_MAX)
         if wait_s:
             await asyncio.sleep(wait_s)

@@ -61,7 +61,7 @@ class HttpConnection(asyncio.Protocol):
         self,
         connection: socket.socket,
         address: str,
-        http: asyncio.Protocol,
+        http: web.RequestHandler,
         budget: LoopBudget,
         on_close: Callable[[HttpConnection, str], None],
     ) -> None:
@@ -83,7 +83,7 @@ class HttpConnection(asyncio.Protocol):
         self._phase = _Phase.HEAD
         self._held = bytearray()
         self._is_paused = False
-        self._is_upgraded = False
+        self._is_last_request = False
         self._head_tail = b""
         """The last bytes passed on, in case the end of the head is split."""
         self._passed_bytes = 0
@@ -108,6 +108,17 @@ class HttpConnection(asyncio.Protocol):
             self._transport.abort()
         self._closed(reason)
 
+    def close_after_response(self) -> None:
+        """Take no further request. Close once the response to the latest one has been sent."""
+        self._is_last_request = True
+        if self._phase is _Phase.BODY:
+            return  # `end` does the rest.
+        self._enter(_Phase.CLOSING, DISCARDED_BYTES_MAX)
+        self._set_deadline(WRITE_S, "")
+        # A TLS transport that is closed twice can no longer be aborted, so aiohttp must know of this.
+        if self._transport and not self._transport.is_closing():
+            self.http.force_close()
+
     # Requests
 
     @property
@@ -115,7 +126,7 @@ class HttpConnection(asyncio.Protocol):
         """Whether another request may follow the latest one."""
         if (request := self.request) is None:
             return self._phase is not _Phase.CLOSING
-        if self._is_upgraded:
+        if self._is_last_request:
             return False
         # The next head must start right after the bytes passed on. Only aiohttp knows where a chunked body ends.
         return self.is_authenticated and (not request.body_exists or request.content_length == self._passed_bytes)
@@ -165,7 +176,7 @@ class HttpConnection(asyncio.Protocol):
 
     def upgrade(self) -> None:
         """Pass on all further input, which is no longer HTTP. No other request can follow."""
-        self._is_upgraded = True
+        self._is_last_request = True
         self._allowed_bytes = sys.maxsize
         self._pass_on()
 

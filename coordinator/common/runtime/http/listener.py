@@ -1,7 +1,12 @@
 """Serve an aiohttp application to untrusted callers. Every HTTP port uses this.
 
-Nothing is decompressed, and `HttpConnection` limits each connection. This module limits their number. A full port still
-accepts: it closes the oldest connection of whoever holds the most, so that nobody can lock the others out.
+Nothing is decompressed, and `HttpConnection` limits each connection. This module limits their number, in two groups:
+
+- A new connection is *anonymous*. If there are too many, it displaces the oldest, so strangers cannot fill the port.
+- It is *kept* once a request on it is admitted. If there are too many, the port dismisses an idle one, or else one
+  whose refusal is being held. Failing both, it refuses the new request. A dismissed connection is anonymous again.
+
+Invariant: an admitted request is never closed to make room.
 """
 
 from __future__ import annotations
@@ -36,7 +41,7 @@ PAUSE_S = 0.04
 LINGER_S = 2.0
 """How long a refused body may keep arriving. Closing sooner could reset the connection before the refusal is read."""
 LAST_REQUEST_S = 1.0
-"""How long a closing port waits for one more request on each open connection. It may already be on its way."""
+"""How long a closing or full port waits for one more request on a connection. It may already be on its way."""
 CLOSE_POLL_S = 0.01
 CREDIT_EARNED = 2
 CREDIT_MAX = 128
@@ -57,6 +62,7 @@ class PortLimits:
     """What one port may take from its process."""
 
     descriptor_share: float
+    """For the kept connections. The anonymous ones may take as much, up to `ANONYMOUS_MAX`."""
     accepts_per_s: int
 
 
@@ -105,14 +111,18 @@ class HttpListener:
         self._openings = BackgroundTasks()
         self._connections: dict[object, HttpConnection] = {}
         """By aiohttp's protocol."""
-        self._by_caller: dict[str, dict[HttpConnection, None]] = {}
-        """Ordered sets, least recently used first. The caller "" has those that never authenticated."""
+        self._anonymous: dict[HttpConnection, None] = {}
+        """An ordered set, oldest first. All other connections are kept."""
+        self._idle_since_s: dict[HttpConnection, float] = {}
+        """The kept connections that have no admitted request, oldest first."""
+        self._holds: dict[HttpConnection, asyncio.Event] = {}
+        """The kept connections whose refusal is being held, oldest first. Setting the event ends the hold."""
         self._loads: dict[str, _Load] = {}
         self._body_bytes: dict[HttpConnection, int] = {}
         """What each admitted request may have in memory."""
         self._body_bytes_total = 0
-        self._requests_max = 0
-        """Of one caller. It is updated with each new connection."""
+        self._connections_max = 0
+        """Of kept connections. It is updated with each new connection."""
 
     async def start(self, address: str, inherited: Sequence[int] = ()) -> str:
         """Listen at "host:port" and return the bound address. Raises OSError, after which it may be called again.
@@ -185,46 +195,50 @@ class HttpListener:
 
     # Connections
 
-    @property
-    def _connections_max(self) -> int:
-        return max(8, int(open_file_limit() * self._limits.descriptor_share))
-
     def _accept(self, accepted: socket.socket, address: str) -> None:
         assert self._runner is not None
         assert self._runner.server is not None
-        if surplus := self._find_surplus():
-            surplus.abort("too many connections")
+        self._connections_max = max(8, int(open_file_limit() * self._limits.descriptor_share))
+        if len(self._anonymous) >= min(ANONYMOUS_MAX, self._connections_max):
+            self._choose_displaced().abort("too many connections")
         connection = HttpConnection(accepted, address, self._runner.server(), self._budget, self._forget)
         if self._credit:
             self._credit -= 1
             connection.has_credit = True
         self._connections[connection.http] = connection
-        self._by_caller.setdefault("", {})[connection] = None
+        self._anonymous[connection] = None
         self._openings.spawn(connection.open(self._tls))
 
-    def _find_surplus(self) -> HttpConnection | None:
-        """Return the connection that must make room for a new one, if any."""
-        limit, anonymous = self._connections_max, self._by_caller.get("", {})
-        self._requests_max = limit // 2
-        is_full, anonymous_max = len(self._connections) >= limit, min(ANONYMOUS_MAX, limit)
-        # Even a full port keeps room for unauthenticated connections, because each new one needs time to authenticate.
-        if len(anonymous) >= (anonymous_max // 4 if is_full else anonymous_max):
-            served = [each for each in anonymous if each.request and each.request.content.is_eof()]
-            if len(served) > len(anonymous) / 2:
-                return served[0]
-            return next(each for each in anonymous if not (each.request and each.request.content.is_eof()))
-        if not is_full:
-            return None
-        most = max((held for caller, held in self._by_caller.items() if caller), key=len)
-        return next((each for each in most if each.request is None), next(iter(most)))
+    def _choose_displaced(self) -> HttpConnection:
+        """Return the oldest anonymous connection of the larger kind: those that have a whole request, or the rest."""
+        served = [each for each in self._anonymous if each.request and each.request.content.is_eof()]
+        if len(served) > len(self._anonymous) / 2:
+            return served[0]
+        return next(each for each in self._anonymous if not (each.request and each.request.content.is_eof()))
 
-    def _unassign(self, connection: HttpConnection) -> None:
-        del self._by_caller[connection.caller][connection]
-        if not self._by_caller[connection.caller]:
-            del self._by_caller[connection.caller]
+    def _make_room(self) -> bool:
+        """Make room for one more kept connection. Return False if every one is in use."""
+        if len(self._connections) - len(self._anonymous) < self._connections_max:
+            return True
+        now_s = asyncio.get_running_loop().time()
+        idlest = next(iter(self._idle_since_s), None)
+        if idlest and now_s - self._idle_since_s[idlest] >= LAST_REQUEST_S:
+            dismissed = idlest
+            del self._idle_since_s[dismissed]
+        elif self._holds:
+            dismissed = next(iter(self._holds))
+            self._holds.pop(dismissed).set()
+        else:
+            return False
+        # It takes the newcomer's place, because its last response may still be on its way.
+        self._anonymous[dismissed] = None
+        dismissed.close_after_response()
+        return True
 
     def _forget(self, connection: HttpConnection, reason: str) -> None:
-        self._unassign(connection)
+        self._anonymous.pop(connection, None)
+        self._idle_since_s.pop(connection, None)
+        self._holds.pop(connection, None)
         del self._connections[connection.http]
         if reason:
             self._on_refusal("connection", "HTTP", reason, connection.address)
@@ -261,8 +275,16 @@ class HttpListener:
         if not connection.caller:
             self._credit = min(self._credit + CREDIT_EARNED, CREDIT_MAX)
         load = self._loads.get(caller, _Load())
-        if load.requests >= self._requests_max or (request.body_exists and load.body_bytes >= CALLER_BODY_BYTES_MAX):
+        # Nothing takes a place back from a caller, so each must leave as many as it has: one alone gets half.
+        places_left = self._connections_max - (len(self._body_bytes) - len(self._holds))
+        if load.requests and load.requests >= places_left:
             raise self._refusal(connection, load.describe(caller))
+        if request.body_exists and load.body_bytes >= CALLER_BODY_BYTES_MAX:
+            raise self._refusal(connection, load.describe(caller))
+        if connection in self._anonymous and not self._make_room():
+            raise self._refusal(connection, "the server has too many connections; try again")
+        self._anonymous.pop(connection, None)
+        self._idle_since_s.pop(connection, None)
         # The connection reads this much ahead of the handler.
         read_ahead_bytes = min(request.content_length or request.client_max_size, request.client_max_size)
         body_bytes = read_ahead_bytes if request.body_exists else 0
@@ -271,12 +293,23 @@ class HttpListener:
         load.body_bytes += body_bytes
         self._body_bytes[connection] = body_bytes
         self._body_bytes_total += body_bytes
-        self._unassign(connection)
         connection.caller = caller
-        self._by_caller.setdefault(caller, {})[connection] = None
         connection.authenticate(request)
 
-    def _hold(self, request: web.Request, size_bytes: int) -> None:
+    async def _hold_refusal(self, request: web.Request, hold_s: float) -> None:
+        connection = self._connections.get(request.protocol)
+        if connection is None:
+            return
+        ended = asyncio.Event()
+        self._holds[connection] = ended
+        timer = asyncio.get_running_loop().call_later(hold_s, ended.set)
+        try:
+            await ended.wait()
+        finally:
+            timer.cancel()
+            self._holds.pop(connection, None)
+
+    def _hold_body(self, request: web.Request, size_bytes: int) -> None:
         connection = self._connections.get(request.protocol)
         if connection is None:
             raise ConnectionResetError
@@ -300,6 +333,8 @@ class HttpListener:
         load.body_bytes -= body_bytes
         if not load.requests:
             del self._loads[connection.caller]
+        if connection.http in self._connections and connection not in self._anonymous:
+            self._idle_since_s[connection] = asyncio.get_running_loop().time()
 
     def _refusal(self, connection: HttpConnection, reason: str) -> Overloaded:
         self._on_refusal("connection", "HTTP", reason, connection.address)
@@ -319,9 +354,14 @@ def admit_caller(request: web.Request, caller: str) -> None:
     """Count a request as an authenticated caller's, and let its body in. Further calls do nothing.
 
     Raises:
-        Overloaded: The caller already holds its share of the port's connections or memory.
+        Overloaded: The caller already holds its share of the port's connections or memory, or the port is full.
     """
     request.app[_LISTENER]._admit(request, caller)
+
+
+async def hold_refusal(request: web.Request, hold_s: float) -> None:
+    """Delay the refusal of an admitted request, to slow its caller down. Return early if the port needs the room."""
+    await request.app[_LISTENER]._hold_refusal(request, hold_s)
 
 
 def hold_body(request: web.Request, size_bytes: int) -> None:
@@ -331,7 +371,7 @@ def hold_body(request: web.Request, size_bytes: int) -> None:
         Overloaded: The caller or the port has no room for that.
         ConnectionError: The caller has gone.
     """
-    request.app[_LISTENER]._hold(request, size_bytes)
+    request.app[_LISTENER]._hold_body(request, size_bytes)
 
 
 async def accept_websocket(request: web.Request, websocket: web.WebSocketResponse) -> None:

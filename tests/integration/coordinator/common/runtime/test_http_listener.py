@@ -12,6 +12,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress
+from pathlib import Path
 
 import pytest
 from aiohttp import web
@@ -20,11 +21,15 @@ from coordinator.common.config.addresses import split_address
 from coordinator.common.model.errors import Overloaded
 from coordinator.common.runtime.http import connection as http_connection
 from coordinator.common.runtime.http import listener as http_listener
-from coordinator.common.runtime.http.listener import PUBLIC_PORT, HttpListener, admit_caller
+from coordinator.common.runtime.http.listener import PUBLIC_PORT, HttpListener, admit_caller, hold_refusal
+from coordinator.common.tls.certificates import Role, leaf_files
+from coordinator.common.tls.provision import ensure
 from tests.support.waiting import WAIT_S, eventually
 
 CONNECTIONS_MAX = 16
 BODY_BYTES_MAX = 100_000
+LARGE_BYTES = 32 << 20
+"""More than the kernel's buffers hold."""
 FUZZ_ROUNDS = int(os.environ.get("FUZZ_ROUNDS", "200"))
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -43,9 +48,11 @@ class Port(AsyncExitStack):
 
     address = ""
     waiting = 0
+    client_tls: ssl.SSLContext | None = None
 
     async def start(self, tls: ssl.SSLContext | None = None, stop_timeout_s: float = 0.01) -> None:
         self.refusals: list[str] = []
+        self.may_answer = asyncio.Event()
         application = web.Application(client_max_size=BODY_BYTES_MAX)
         application.router.add_post("/{action}", self._handle)
         self.listener = HttpListener(
@@ -55,7 +62,7 @@ class Port(AsyncExitStack):
         self.push_async_callback(self.listener.close)
 
     async def send(self, data: bytes = b"") -> Stream:
-        reader, writer = await asyncio.open_connection(*split_address(self.address))
+        reader, writer = await asyncio.open_connection(*split_address(self.address), ssl=self.client_tls)
         # Keep the writer itself: newer versions of Python close the connection when it is collected.
         self.callback(lambda: writer.transport.abort())
         writer.write(data)
@@ -63,7 +70,16 @@ class Port(AsyncExitStack):
 
     async def ask(self, data: bytes) -> bytes:
         """Return the response to a request."""
-        return await asyncio.wait_for((await self.send(data))[0].readuntil(b"bytes."), WAIT_S)
+        return await next_response(await self.send(data))
+
+    async def open_requests(self, path: str, count: int, *, caller: str = "") -> list[Stream]:
+        """Send requests that stay open, one after the other. By default, each has a caller of its own."""
+        streams = []
+        for _ in range(count):
+            number = self.waiting + 1
+            streams.append(await self.send(request(path, caller or f"user{number}")))
+            await eventually("the request is open", lambda number=number: self.waiting == number)  # type: ignore[misc]
+        return streams
 
     async def refused(self, reason: str) -> None:
         await eventually(reason, lambda: any(reason in each for each in self.refusals))
@@ -76,7 +92,13 @@ class Port(AsyncExitStack):
             return web.Response(status=429, text="no bytes.")
         if request.path == "/wait":
             self.waiting += 1
-            await asyncio.Future()
+            await self.may_answer.wait()
+        if request.path == "/hold":
+            self.waiting += 1
+            await hold_refusal(request, 10 * WAIT_S)
+            return web.Response(status=429, text="no bytes.")
+        if request.path == "/large":
+            return web.Response(body=bytes(LARGE_BYTES))
         if request.path == "/stream":
             await (response := web.StreamResponse()).prepare(request)
             while True:
@@ -97,6 +119,11 @@ async def closed(stream: Stream) -> bytes:
     with suppress(ConnectionError):
         return await asyncio.wait_for(stream[0].read(), WAIT_S)
     return b""
+
+
+async def next_response(stream: Stream) -> bytes:
+    """Return the next response."""
+    return await asyncio.wait_for(stream[0].readuntil(b"bytes."), WAIT_S)
 
 
 @pytest.mark.parametrize(
@@ -165,25 +192,108 @@ async def test_only_authenticated_callers_keep_their_connection(port: Port) -> N
 
 
 @pytest.mark.parametrize("data", [b"", request("/wait"), request(caller="mallory")], ids=["idle", "served", "kept"])
-async def test_a_full_port_lets_new_callers_in(port: Port, data: bytes) -> None:
+async def test_a_full_port_lets_new_callers_in(port: Port, monkeypatch: pytest.MonkeyPatch, data: bytes) -> None:
     """Whoever fills the port loses their own connections, and another caller's open request survives."""
-    other = await port.send(request("/wait", "ann"))
-    await eventually("the request is open", lambda: port.waiting)
+    monkeypatch.setattr(http_listener, "LAST_REQUEST_S", 0)
+    (other,) = await port.open_requests("/wait", 1)
+    flood = []
     for _ in range(3 * CONNECTIONS_MAX):
-        await port.send(data)
+        flood.append(await port.send(data))
         await asyncio.sleep(0.001)
-    await port.refused("too many connections")
+    await closed(flood[0])
     assert b" 200 " in await port.ask(request(caller="bob"))
-    assert not other[0].at_eof()
+    port.may_answer.set()
+    assert b" 200 " in await next_response(other)
 
 
-async def test_one_caller_gets_half_of_the_connections(port: Port) -> None:
-    """Further long polls are refused, but only for that caller."""
-    for count in range(1, CONNECTIONS_MAX // 2 + 1):
-        await port.send(request("/wait", "mallory"))
-        await eventually("the request is open", lambda count=count: port.waiting == count)  # type: ignore[misc]
-    assert b" 429 " in await port.ask(request(caller="mallory"))
+async def test_a_full_port_never_closes_an_admitted_request(port: Port) -> None:
+    """Newcomers get a refusal that they can read, a health check is served, and room that comes free is used again."""
+    admitted = await port.open_requests("/wait", CONNECTIONS_MAX)
+    for _ in range(3 * CONNECTIONS_MAX):
+        await port.send()
+    for _ in range(2 * CONNECTIONS_MAX):
+        assert b" 429 " in await closed(await port.send(request(caller="late", header="Connection: close")))
+    assert b" 200 " in await port.ask(request())
+
+    port.may_answer.set()
+    for stream in admitted:
+        assert b" 200 " in await next_response(stream)
+        stream[1].write_eof()
+        await closed(stream)
+    assert b" 200 " in await port.ask(request(caller="late"))
+
+
+async def test_a_full_port_closes_an_idle_connection_before_it_ends_a_hold(
+    port: Port, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Of each kind, the oldest goes first. A held refusal is answered in full."""
+    monkeypatch.setattr(http_listener, "LAST_REQUEST_S", 0)
+    admitted = await port.open_requests("/wait", CONNECTIONS_MAX - 4)
+    held = await port.open_requests("/hold", 2)
+    idle = []
+    for _ in range(2):
+        idle.append(await port.send(request(caller="ann")))
+        await next_response(idle[-1])
+
+    for stream in idle:
+        admitted += await port.open_requests("/wait", 1)
+        assert await closed(stream) == b""
+    for stream in held:
+        admitted += await port.open_requests("/wait", 1)
+        refusal = await closed(stream)
+        assert b" 429 " in refusal
+        assert b"Connection: close" in refusal
+    assert b" 429 " in await port.ask(request(caller="late"))
+
+    port.may_answer.set()
+    for stream in admitted:
+        assert b" 200 " in await next_response(stream)
+
+
+async def test_a_full_port_keeps_a_connection_that_was_just_used(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its next request may be on its way, and the client could not tell whether that was carried out."""
+    monkeypatch.setattr(http_listener, "LAST_REQUEST_S", 10 * WAIT_S)
+    await port.open_requests("/wait", CONNECTIONS_MAX - 1)
+    stream = await port.send(request(caller="ann"))
+    await next_response(stream)
+    assert b" 429 " in await port.ask(request(caller="late"))
+    stream[1].write(request(caller="ann"))
+    assert b" 200 " in await next_response(stream)
+
+
+@pytest.mark.parametrize("uses_tls", [False, True], ids=["plain", "TLS"])
+async def test_a_full_port_finishes_a_response_that_is_read_slowly(
+    port: Port, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, uses_tls: bool
+) -> None:
+    """Its handler has returned, so the connection looks idle."""
+    monkeypatch.setattr(http_listener, "LAST_REQUEST_S", 0)
+    if uses_tls:
+        ensure(tmp_path, "test", [(Role.WORKER, "w1")])
+        files = leaf_files(tmp_path, Role.WORKER, "w1")
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        tls.load_cert_chain(files.certificate, files.key)
+        await port.start(tls)
+        port.client_tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        port.client_tls.check_hostname = False
+        port.client_tls.verify_mode = ssl.CERT_NONE
+    slow = await port.send(request("/large", "ann"))
+    await slow[0].readuntil(b"\r\n\r\n")
+    await port.open_requests("/wait", CONNECTIONS_MAX)
+    assert len(await closed(slow)) == LARGE_BYTES
+
+
+async def test_a_caller_gets_half_of_the_connections_that_others_leave(port: Port) -> None:
+    """Further long polls are refused, but only for that caller. So two callers cannot lock the others out either."""
+    for caller, share in (("mallory", CONNECTIONS_MAX // 2), ("trudy", CONNECTIONS_MAX // 4)):
+        await port.open_requests("/wait", share, caller=caller)
+        assert b" 429 " in await port.ask(request(caller=caller))
     assert b" 200 " in await port.ask(request(caller="ann"))
+
+
+async def test_held_refusals_do_not_reduce_another_callers_share(port: Port) -> None:
+    """All phone calls have one caller, and must get in while a crowd retries."""
+    await port.open_requests("/hold", CONNECTIONS_MAX)
+    await port.open_requests("/wait", CONNECTIONS_MAX // 2, caller="phone")
 
 
 async def test_fuzzed_requests_are_cheap(port: Port, caplog: pytest.LogCaptureFixture) -> None:
