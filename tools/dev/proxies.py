@@ -20,11 +20,14 @@ from tools.dev.conda_package import CondaPackage
 from tools.dev.debian_package import HAPROXY
 
 TRAEFIK = CondaPackage("traefik", "3.7", "traefik")
+RECENT_NGINX = CondaPackage("nginx", "1.30", "nginx", accepts_any_version=False)
+"""Unlike Debian's, it has `keepalive_min_timeout`. conda-forge lacks the 1.28 of the Compose stack."""
 RELOAD_SIGNALS = {"nginx": "HUP", "haproxy": "USR2"}
 START_TIMEOUT_S = 120.0
 
 NGINX_MAIN = """
 daemon off;
+user nobody nogroup;  # As in Debian. The default group of other builds may not exist.
 pid pid;
 error_log stderr;
 events {{
@@ -37,28 +40,39 @@ http {{
     fastcgi_temp_path temp;
     uwsgi_temp_path temp;
     scgi_temp_path temp;
+    {settings}
     include agents.conf;
 }}
 """
 
 
-def write_nginx_main(directory: Path, *, connections_max: int = 512) -> None:
+def write_nginx_main(directory: Path, *, connections_max: int = 512, settings: str = "") -> None:
     """Write the nginx.conf that includes agents.conf. The default limit is nginx's own."""
-    (directory / "nginx.conf").write_text(NGINX_MAIN.format(connections_max=connections_max))
+    (directory / "nginx.conf").write_text(NGINX_MAIN.format(connections_max=connections_max, settings=settings))
 
 
 class Proxy:
     """One proxy and its watcher."""
 
-    def __init__(self, executable: Path, config_path: Path, *, address: str = "", log: IO[bytes] | None = None) -> None:
+    def __init__(
+        self,
+        executable: Path,
+        config_path: Path,
+        *,
+        address: str = "",
+        log: IO[bytes] | None = None,
+        nginx_settings: str = "",
+    ) -> None:
         """Keep its files beside the cluster's configuration.
 
         By default, listen on a free port of loopback, and share this process's output.
+        `nginx_settings` go into the http block of nginx.conf.
         """
         self.name = executable.name
         self.address = address or f"127.0.0.1:{free_ports(1)[0]}"
         self._executable = executable
         self._log = log
+        self._nginx_settings = nginx_settings
         self._config_path = config_path
         self._directory = config_path.parent / self.name
         self.file = self._directory / ("agents.yml" if self.name == "traefik" else "agents.conf")
@@ -85,7 +99,7 @@ class Proxy:
 
     def _serving(self) -> AbstractContextManager[None]:
         if self.name == "nginx":
-            write_nginx_main(self._directory)
+            write_nginx_main(self._directory, settings=self._nginx_settings)
         arguments = {
             "nginx": "-e stderr -p . -c nginx.conf",
             "haproxy": "-W -f agents.conf -p pid -n 500",

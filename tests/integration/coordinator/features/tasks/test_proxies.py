@@ -13,12 +13,13 @@ import pytest
 
 from coordinator.cli.drain import DrainMonitor
 from coordinator.common.tls.certificates import Role, leaf_files
+from coordinator.features.tasks.edge.render import NGINX_RELOAD_SETTING
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.gateway import gateway_address, gateway_cluster
 from tests.support.servers.programs import require_program
 from tests.support.waiting import WAIT_S, eventually, wait_until
-from tools.dev.debian_package import HAPROXY, NGINX
-from tools.dev.proxies import TRAEFIK, Proxy
+from tools.dev.debian_package import HAPROXY
+from tools.dev.proxies import RECENT_NGINX, TRAEFIK, Proxy
 
 pytestmark = [
     pytest.mark.behaviour,
@@ -31,7 +32,8 @@ USERS_PER_PROXY = 3
 
 @pytest.fixture(scope="module")
 def executables() -> list[Path]:
-    return [require_program(package) for package in (NGINX, HAPROXY, TRAEFIK)]
+    """With an older nginx, a reload can fail a request. See test_nginx_reload.py."""
+    return [require_program(package) for package in (RECENT_NGINX, HAPROXY, TRAEFIK)]
 
 
 class Traffic:
@@ -102,7 +104,7 @@ async def test_no_request_fails_while_instances_leave(tmp_path: Path, executable
         pem.write_bytes(site.certificate.read_bytes() + site.key.read_bytes())
         trust = ssl.create_default_context(cafile=site.ca)
         trust.check_hostname = False
-        proxies = [Proxy(executable, cluster.config_path) for executable in executables]
+        proxies = [Proxy(each, cluster.config_path, nginx_settings=NGINX_RELOAD_SETTING) for each in executables]
         for proxy in proxies:
             stack.enter_context(proxy.running(*(["--certificate", str(pem)] if scheme == "https" else [])))
         headers = {"Authorization": f"Bearer {client.tokens.create('web', allow_no_user=True)}"}
