@@ -61,14 +61,20 @@ class StandInGateway:
         self.is_healthy = True
         self.drops_requests = False
         self.connections: set[object] = set()
-        """Those that have carried a request other than a health check."""
+        """Those that have carried a request other than a health check or a slow one."""
         self.failed_checks = 0
+        self.slow_requests = 0
+        self.may_answer = asyncio.Event()
 
     async def handle(self, request: web.BaseRequest) -> web.Response:
         assert request.transport is not None
         if request.path == "/health":
             self.failed_checks += not self.is_healthy
             return web.Response(status=200 if self.is_healthy else 503)
+        if request.path == "/slow":
+            self.slow_requests += 1
+            await self.may_answer.wait()
+            return web.Response()
         self.connections.add(request.transport)
         if self.drops_requests:
             request.transport.abort()
@@ -85,8 +91,8 @@ async def two_gateways_behind(proxy: Proxy) -> AsyncIterator[list[StandInGateway
             yield gateways
 
 
-async def status_for_new_client(proxy: Proxy) -> int:
-    async with aiohttp.request("POST", f"http://{proxy.address}/v1/tasks/chat", json={}) as response:
+async def status_for_new_client(proxy: Proxy, path: str = "/v1/tasks/chat") -> int:
+    async with aiohttp.request("POST", f"http://{proxy.address}{path}", json={}) as response:
         return response.status
 
 
@@ -102,11 +108,18 @@ async def wait_until_serving(proxy: Proxy) -> None:
 
 
 async def test_new_clients_cost_a_gateway_no_connection(proxy: Proxy) -> None:
-    async with two_gateways_behind(proxy) as gateways:
+    """That holds while open requests take a third of the proxy's connections."""
+    slow_count = 170
+    async with two_gateways_behind(proxy) as gateways, asyncio.TaskGroup() as group:
+        for _ in range(slow_count):
+            group.create_task(status_for_new_client(proxy, "/slow"))
+        await eventually("all are open", lambda: sum(each.slow_requests for each in gateways) == slow_count)
         for _ in range(10):
             statuses = await asyncio.gather(*(status_for_new_client(proxy) for _ in range(10)))
             assert statuses == 10 * [200]
-        assert sum(len(each.connections) for each in gateways) <= 40
+        for gateway in gateways:
+            gateway.may_answer.set()
+    assert sum(len(each.connections) for each in gateways) <= 40
 
 
 async def test_gateways_that_all_look_unhealthy_are_still_used(proxy: Proxy) -> None:
