@@ -61,14 +61,16 @@ _log = logging.getLogger(__name__)
 class PortLimits:
     """What one port may take from its process."""
 
-    descriptor_share: float
-    """For the kept connections. The anonymous ones may take as much, up to `ANONYMOUS_MAX`."""
+    kept_share: float
+    """The share of the descriptor limit for kept connections."""
+    anonymous_share: float
+    """The same for anonymous ones, of which there are never more than `ANONYMOUS_MAX`."""
     accepts_per_s: int
 
 
-PUBLIC_PORT = PortLimits(1 / 8, 1_600)
-PRIVATE_PORT = PortLimits(1 / 16, 800)
-"""For probes and scrapes."""
+PUBLIC_PORT = PortLimits(kept_share=1 / 4, anonymous_share=1 / 8, accepts_per_s=1_600)
+PRIVATE_PORT = PortLimits(kept_share=0, anonymous_share=1 / 16, accepts_per_s=800)
+"""For probes and scrapes, which are all anonymous."""
 
 
 @dataclass(slots=True)
@@ -121,8 +123,8 @@ class HttpListener:
         self._body_bytes: dict[HttpConnection, int] = {}
         """What each admitted request may have in memory."""
         self._body_bytes_total = 0
-        self._connections_max = 0
-        """Of kept connections. It is updated with each new connection."""
+        self._kept_max = 0
+        """How many connections may be kept. It is updated with each new connection."""
 
     async def start(self, address: str, inherited: Sequence[int] = ()) -> str:
         """Listen at "host:port" and return the bound address. Raises OSError, after which it may be called again.
@@ -198,8 +200,10 @@ class HttpListener:
     def _accept(self, accepted: socket.socket, address: str) -> None:
         assert self._runner is not None
         assert self._runner.server is not None
-        self._connections_max = max(8, int(open_file_limit() * self._limits.descriptor_share))
-        if len(self._anonymous) >= min(ANONYMOUS_MAX, self._connections_max):
+        descriptors_max = open_file_limit()
+        self._kept_max = int(descriptors_max * self._limits.kept_share)
+        anonymous_max = max(8, int(descriptors_max * self._limits.anonymous_share))
+        if len(self._anonymous) >= min(ANONYMOUS_MAX, anonymous_max):
             self._choose_displaced().abort("too many connections")
         connection = HttpConnection(accepted, address, self._runner.server(), self._budget, self._forget)
         if self._credit:
@@ -218,7 +222,7 @@ class HttpListener:
 
     def _make_room(self) -> bool:
         """Make room for one more kept connection. Return False if every one is in use."""
-        if len(self._connections) - len(self._anonymous) < self._connections_max:
+        if len(self._connections) - len(self._anonymous) < self._kept_max:
             return True
         now_s = asyncio.get_running_loop().time()
         idlest = next(iter(self._idle_since_s), None)
@@ -276,7 +280,7 @@ class HttpListener:
             self._credit = min(self._credit + CREDIT_EARNED, CREDIT_MAX)
         load = self._loads.get(caller, _Load())
         # Nothing takes a place back from a caller, so each must leave as many as it has: one alone gets half.
-        places_left = self._connections_max - (len(self._body_bytes) - len(self._holds))
+        places_left = self._kept_max - (len(self._body_bytes) - len(self._holds))
         if load.requests and load.requests >= places_left:
             raise self._refusal(connection, load.describe(caller))
         if request.body_exists and load.body_bytes >= CALLER_BODY_BYTES_MAX:

@@ -20,7 +20,7 @@ pytestmark = [
     pytest.mark.skipif(not hasattr(psutil, "RLIMIT_NOFILE"), reason="needs prlimit"),
 ]
 
-CONNECTIONS_MAX = 64
+CONNECTIONS_MAX = 128
 SLOTS = 12
 REPLIES = 8
 SLEEP = {"seconds": 600}
@@ -33,7 +33,7 @@ async def test_users_who_retry_at_once_cut_off_no_reply(tmp_path: Path) -> None:
         service = {"Authorization": f"Bearer {client.tokens.create('web', allow_no_user=True)}"}
         crowd = [client.tokens.create(f"u{number}", user=f"u{number}") for number in range(CONNECTIONS_MAX)]
         worker = psutil.Process(cluster.process("w1").process_id)
-        descriptors_max = round(CONNECTIONS_MAX / PUBLIC_PORT.descriptor_share)
+        descriptors_max = round(CONNECTIONS_MAX / PUBLIC_PORT.kept_share)
         worker.rlimit(psutil.RLIMIT_NOFILE, (descriptors_max, descriptors_max))
         url = f"http://{gateway_address(cluster, 'w1')}/v1/tasks"
         shortened_holds = 0
@@ -57,7 +57,10 @@ async def test_users_who_retry_at_once_cut_off_no_reply(tmp_path: Path) -> None:
                 await replies[task_id].content.readuntil(b'"sleeping"')
             endings = [group.create_task(reply.read()) for reply in replies.values()]
 
-            users = [group.create_task(retry_at_once(token)) for token in crowd]
+            users = []
+            for token in crowd:
+                users.append(group.create_task(retry_at_once(token)))
+                await asyncio.sleep(0.01)  # Fewer than these may be unauthenticated at once.
             await eventually("held refusals make room", lambda: shortened_holds > CONNECTIONS_MAX)
             for user in users:
                 user.cancel()

@@ -108,7 +108,7 @@ class Port(AsyncExitStack):
 
 @pytest.fixture
 async def port(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Port]:
-    monkeypatch.setattr(http_listener, "open_file_limit", lambda: CONNECTIONS_MAX / PUBLIC_PORT.descriptor_share)
+    monkeypatch.setattr(http_listener, "open_file_limit", lambda: CONNECTIONS_MAX / PUBLIC_PORT.kept_share)
     async with Port() as running:
         await running.start()
         yield running
