@@ -78,6 +78,8 @@ class _Load:
     """One caller's open requests."""
 
     requests: int = 0
+    held_refusals: int = 0
+    """How many of the requests only wait to be refused. The port can end those, so they use none of its share."""
     body_bytes: int = 0
 
     def describe(self, caller: str) -> str:
@@ -280,8 +282,10 @@ class HttpListener:
             self._credit = min(self._credit + CREDIT_EARNED, CREDIT_MAX)
         load = self._loads.get(caller, _Load())
         # Nothing takes a place back from a caller, so each must leave as many as it has: one alone gets half.
-        places_left = self._kept_max - (len(self._body_bytes) - len(self._holds))
-        if load.requests and load.requests >= places_left:
+        admitted_count = len(self._body_bytes)
+        places_left = self._kept_max - (admitted_count - len(self._holds))
+        places_taken = load.requests - load.held_refusals
+        if places_taken and places_taken >= places_left:
             raise self._refusal(connection, load.describe(caller))
         if request.body_exists and load.body_bytes >= CALLER_BODY_BYTES_MAX:
             raise self._refusal(connection, load.describe(caller))
@@ -306,11 +310,14 @@ class HttpListener:
             return
         ended = asyncio.Event()
         self._holds[connection] = ended
+        load = self._loads[connection.caller]
+        load.held_refusals += 1
         timer = asyncio.get_running_loop().call_later(hold_s, ended.set)
         try:
             await ended.wait()
         finally:
             timer.cancel()
+            load.held_refusals -= 1
             self._holds.pop(connection, None)
 
     def _hold_body(self, request: web.Request, size_bytes: int) -> None:

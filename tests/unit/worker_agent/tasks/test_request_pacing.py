@@ -92,6 +92,7 @@ async def answer_time_s(routes: TaskRoutes, secret: str) -> tuple[float, bool]:
 def small_burst(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a user send one request, and then one in a minute."""
     monkeypatch.setattr(f"{TaskRoutes.__module__}.admit_caller", Mock())
+    monkeypatch.setattr(f"{TaskRoutes.__module__}.hold_refusal", lambda request, hold_s: asyncio.sleep(hold_s))
     monkeypatch.setattr(pacing, "BURST_REQUESTS", 1)
     monkeypatch.setattr(pacing, "REQUESTS_PER_S", 1 / 64)
 

@@ -296,6 +296,12 @@ async def test_held_refusals_do_not_reduce_another_callers_share(port: Port) -> 
     await port.open_requests("/wait", CONNECTIONS_MAX // 2, caller="phone")
 
 
+async def test_held_refusals_do_not_reduce_their_own_callers_share(port: Port) -> None:
+    """A backend has one token for all its users, of whom only some retry."""
+    await port.open_requests("/hold", CONNECTIONS_MAX, caller="backend")
+    await port.open_requests("/wait", CONNECTIONS_MAX // 2, caller="backend")
+
+
 async def test_fuzzed_requests_are_cheap(port: Port, caplog: pytest.LogCaptureFixture) -> None:
     """Mutated requests log nothing and take little CPU time, and the port still serves."""
     rng = random.Random(FUZZ_ROUNDS)
