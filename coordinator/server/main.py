@@ -118,7 +118,7 @@ async def _run(
     gc.freeze()
     shorten_collections()
     # A leader must always send heartbeats. With 65,536 cached results, a full collection takes about 0.3 s.
-    collecting = asyncio.create_task(collect_when_due(can_be_quiet=lambda: not master.leads))
+    collecting = asyncio.create_task(collect_when_due(may_pause=lambda: not master.leads))
     reloading = asyncio.create_task(reloader.run(master.reload))
     failed = asyncio.create_task(master.wait_failed())
     signalled = asyncio.create_task(stop_requested.wait())

@@ -35,6 +35,8 @@ NEVER = 1 << 30
 CHECK_INTERVAL_S = 5.0
 """A check takes under 1 ms with five million objects."""
 GROWTH_MAX = 1.5
+GROWTH_WITHOUT_PAUSE_MAX = 4.0
+"""The limit while a pause would do harm. A leader's full collection can take as long as an election timeout."""
 QUIET_CPU_SHARE = 0.1
 WORK_CPU_S = 30.0
 """The CPU time that a process must use before a quiet moment is worth a pause. A light load needs over five minutes."""
@@ -65,11 +67,11 @@ def shorten_collections() -> None:
         gc.set_threshold(YOUNG_OBJECTS, YOUNG_COLLECTIONS, NEVER)
 
 
-async def collect_when_due(can_be_quiet: Callable[[], bool] = lambda: True) -> None:
+async def collect_when_due(may_pause: Callable[[], bool] = lambda: True) -> None:
     """Run the full collections until cancelled.
 
     Args:
-        can_be_quiet: Returns False while a pause would do harm, however little CPU time the process uses.
+        may_pause: Returns False while a pause would do harm, however little CPU time the process uses.
     """
     after_collection = _measure()
     while True:
@@ -77,9 +79,10 @@ async def collect_when_due(can_be_quiet: Callable[[], bool] = lambda: True) -> N
         await next_tick(CHECK_INTERVAL_S)
         now = _measure()
 
-        has_more_objects = now.blocks > GROWTH_MAX * after_collection.blocks
-        has_more_bytes = now.resident_bytes > GROWTH_MAX * after_collection.resident_bytes
-        is_quiet = now.cpu_s - cpu_before_s < QUIET_CPU_SHARE * CHECK_INTERVAL_S and can_be_quiet()
+        growth_max = GROWTH_MAX if may_pause() else GROWTH_WITHOUT_PAUSE_MAX
+        has_more_objects = now.blocks > growth_max * after_collection.blocks
+        has_more_bytes = now.resident_bytes > growth_max * after_collection.resident_bytes
+        is_quiet = now.cpu_s - cpu_before_s < QUIET_CPU_SHARE * CHECK_INTERVAL_S and may_pause()
         has_worked = now.cpu_s - after_collection.cpu_s > WORK_CPU_S
         if has_more_objects or has_more_bytes or (is_quiet and has_worked):
             gc.collect()

@@ -29,7 +29,7 @@ class _Finished(Exception):
     pass
 
 
-def run_rounds(work: Callable[[], object], *, round_cpu_s: float, can_be_quiet: bool = True) -> int:
+def run_rounds(work: Callable[[], object], *, round_cpu_s: float, may_pause: bool = True) -> int:
     """Run the policy over `ROUNDS` rounds of work. Return the number of full collections."""
     rounds = 0
 
@@ -46,7 +46,7 @@ def run_rounds(work: Callable[[], object], *, round_cpu_s: float, can_be_quiet: 
         patch("time.process_time", lambda: rounds * round_cpu_s),
         suppress(_Finished),
     ):
-        asyncio.run(heap.collect_when_due(lambda: can_be_quiet))
+        asyncio.run(heap.collect_when_due(lambda: may_pause))
     return int(gc.get_stats()[-1]["collections"] - before)
 
 
@@ -98,7 +98,7 @@ def quiet() -> float:
 
 
 def quiet_leader() -> float:
-    return run_rounds(lambda: None, round_cpu_s=1.5 * heap.WORK_CPU_S / ROUNDS, can_be_quiet=False)
+    return run_rounds(lambda: None, round_cpu_s=1.5 * heap.WORK_CPU_S / ROUNDS, may_pause=False)
 
 
 def without_descriptors() -> float:
