@@ -30,4 +30,5 @@ def test_a_loop_that_shares_the_gil_with_hundreds_of_threads_gets_longer(threads
         monitor = ProcessMonitor(child.pid, bytes_max=1 << 40, ping=lambda: unanswered, retire=Mock(), kill=Mock())
         monitor.check()
         monitor.check()
-        assert monitor.blocked_s_max == pytest.approx(blocked_s_max)
+        assert monitor.blocked_s_max(attempt_count=500) == pytest.approx(blocked_s_max)
+        assert monitor.blocked_s_max(attempt_count=1) == BLOCKED_S_MAX, "the threads of an earlier burst are idle"

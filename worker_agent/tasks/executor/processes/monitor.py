@@ -67,8 +67,7 @@ class ProcessMonitor:
     ) -> None:
         self.blocked_s = 0.0
         """How long the last ping has been unanswered, excluding time spent waiting for a CPU or the disk."""
-        self.blocked_s_max = BLOCKED_S_MAX
-        """The `blocked_s` at which the process should be replaced."""
+        self._thread_count = 0
         self.used_bytes = 0
         self._process = psutil.Process(process_id)
         self._bytes_max = bytes_max
@@ -98,6 +97,12 @@ class ProcessMonitor:
         else:
             self._on_unanswered_ping(computed_s)
 
+    def blocked_s_max(self, attempt_count: int) -> float:
+        """Return the `blocked_s` at which the process should be replaced."""
+        # Threads stay after their attempts have ended, and then take no turns at the GIL.
+        busy_threads = min(self._thread_count, attempt_count)
+        return max(BLOCKED_S_MAX, BLOCKED_S_PER_THREAD * busy_threads)
+
     def _measure_cpu(self) -> float:
         """Return the CPU time since the last check."""
         cpu_s = self._read_cpu_s()
@@ -106,7 +111,7 @@ class ProcessMonitor:
         return computed_s
 
     def _on_unanswered_ping(self, computed_s: float) -> None:
-        self.blocked_s_max = max(BLOCKED_S_MAX, BLOCKED_S_PER_THREAD * self._process.num_threads())
+        self._thread_count = self._process.num_threads()
         status = self._process.status()
         # Windows reports every live process as running, so there the status says nothing.
         is_runnable = os.name == "posix" and status in (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
