@@ -5,6 +5,7 @@ from __future__ import annotations
 import cProfile
 from contextlib import nullcontext
 from functools import cache
+from statistics import fmean
 from typing import NamedTuple
 
 import pytest
@@ -27,10 +28,18 @@ class Cost(NamedTuple):
 
 @cache
 def cost_of(state: str, *, dispatchers: int, instances: int) -> Cost:
+    # Chance decides whether a queue forms in a pool that is just full, and that triples the frames of a run.
+    seeds = range(10) if state == "fixed, just full" else [1]
+    costs = [cost_in_run(state, dispatchers=dispatchers, instances=instances, seed=seed) for seed in seeds]
+    return Cost(frames=fmean(each.frames for each in costs), calls=fmean(each.calls for each in costs))
+
+
+def cost_in_run(state: str, *, dispatchers: int, instances: int, seed: int) -> Cost:
     scenario = POOL_STATES[state]
     world = Simulation(
         dispatchers=dispatchers, instances=instances, is_elastic=scenario.is_elastic, meter=nullcontext()
     )
+    world.rng.seed(seed)
     scenario.prepare(world)
     profile = cProfile.Profile()
     world.meter = profile
