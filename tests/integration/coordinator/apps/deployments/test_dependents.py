@@ -131,7 +131,7 @@ def test_a_cron_job_whose_task_is_refused_shows_in_the_status(cluster: LocalClus
     client.cron.apply([records.CronJobSpec(id="wrong", schedule=YEARLY, task="remind", task_arguments='{"text": 1}')])
     wait_until(lambda: client.cron.list(job_id="wrong").jobs[0].job.owner, "it has an owner")
     client.cron.trigger("wrong")
-    wait_until(lambda: "has failed: wrong;" in str(client.status().problems), "the status names the job")
+    wait_until(lambda: "did not succeed: wrong;" in str(client.status().problems), "the status names the job")
 
 
 def test_the_shards_must_answer_only_if_a_name_is_removed(cluster: LocalCluster) -> None:
