@@ -187,20 +187,22 @@ def _check_new_host(host: str, detected: str) -> None:
 
 
 def _check_saved_host(machine: Machine, config: ClusterConfig) -> None:
+    """Raise LocalError if the machine does not have its address now.
+
+    The address may only be late, because a user's service cannot wait for the network. So nothing here advises a step
+    that loses data.
+    """
     host, port = split_address(master_settings(config, machine.master_id).grpc_address)
     if leads_here(host, port):
         return
-    if not resolves(host):
-        raise LocalError(f"this machine's name {host} cannot be looked up; check its DNS record and the name server")
-    problem = f"{host} is no longer an address of this machine, which is at {default_host()}"
-    if len(config.masters) > 1:
-        raise LocalError(f"{problem}; restore the address, or {_rejoin_advice(machine, host)}")
-    raise LocalError(f"{problem}; restore the address, or run `clusterctl serve` once with a new --host")
-
-
-def _rejoin_advice(machine: Machine, host: str) -> str:
-    command = f"clusterctl machines remove {host}"
-    return f"run `{command}` on another machine, erase {machine.directory}, and join again"
+    if resolves(host):
+        problem = f"this machine does not have its address {host} now"
+    else:
+        problem = f"this machine's name {host} cannot be looked up now"
+    raise LocalError(
+        f"{problem}. If the network is still starting, try again, as the service does by itself. "
+        "If the address has changed for good, run `clusterctl serve` once with the new --host"
+    )
 
 
 def detected_move(machine: Machine, config: ClusterConfig) -> str | None:
@@ -224,7 +226,10 @@ def _at_current_host(machine: Machine, saved: ClusterConfig, chosen_host: str | 
     if new_host == old_host:
         return saved
     if len(saved.masters) > 1:
-        raise LocalError(f"the other machines know this one as {old_host}; {_rejoin_advice(machine, old_host)}")
+        raise LocalError(
+            f"the other machines know this one as {old_host}; to change that, run `clusterctl machines remove "
+            f"{old_host}` on another machine, erase {machine.directory}, and join again"
+        )
     echo(f"This machine's address changes from {old_host} to {new_host}.")
     return machine.moved(saved, new_host)
 

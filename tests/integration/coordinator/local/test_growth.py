@@ -325,9 +325,18 @@ def _addresses(directory: Path) -> None:
         second.start("--join", addresses, "--token", token.encode())
         second.wait_serving()
         second.kill()
-        _change_address(2, "10.9.0.22")
+        # A member cannot tell a late network from a new address, so only the operator's --host leads to erasing it.
+        for host in (None, "10.9.0.22"):
+            _change_address(2, host)
+            second.start()
+            said = second.wait_exit(1)
+            assert "If the network is still starting" in said
+            assert "erase" not in said
+        second.start("--host", "10.9.0.22")
+        assert "run `clusterctl machines remove 10.9.0.2`" in second.wait_exit(1)
+        _change_address(2, "10.9.0.2")
         second.start()
-        assert "restore the address, or run `clusterctl machines remove 10.9.0.2`" in second.wait_exit(1)
+        second.wait_serving()
 
 
 if __name__ == "__main__":
