@@ -173,25 +173,24 @@ class LocalCluster:
     def _stop_everything(self, *, is_hurried: bool) -> list[str]:
         data_directory = self.data_directory
         with announce_stop(data_directory):
-            # The instances go first, because their tasks need the workers' shards to finish.
-            stop_instances(data_directory, self._stop_timeout_s(is_hurried=is_hurried))
-            killed = self._stop_daemons(list(self._daemons), is_hurried=is_hurried)
+            killed = self._stop_daemons(list(self._daemons), is_hurried=is_hurried, with_instances=True)
             stop_instances(data_directory, 0)  # A start may have been under way at the announcement.
         return killed
 
-    def _stop_daemons(self, chosen: Sequence[str], *, is_hurried: bool) -> list[str]:
+    def _stop_daemons(self, chosen: Sequence[str], *, is_hurried: bool, with_instances: bool = False) -> list[str]:
         masters = [self._daemons[daemon_id] for daemon_id in chosen if daemon_id in self.master_ids]
         workers = [self._daemons[daemon_id] for daemon_id in chosen if daemon_id not in self.master_ids]
-        killed = []
-        timeout_s = self._stop_timeout_s(is_hurried=is_hurried)
-        for group in (workers, masters):
-            for daemon in group:
-                daemon.request_stop(is_hurried=is_hurried and group is workers)
-            killed += [daemon.id for daemon in group if not daemon.wait(timeout_s)]
-        return killed
-
-    def _stop_timeout_s(self, *, is_hurried: bool) -> float:
-        return STOP_TIMEOUT_S if is_hurried else STOP_TIMEOUT_S + self.config.worker.step_grace_s
+        timeout_s = STOP_TIMEOUT_S if is_hurried else STOP_TIMEOUT_S + self.config.worker.step_grace_s
+        for worker in workers:
+            worker.request_stop(is_hurried=is_hurried)
+        if with_instances:
+            # Their steps end at the same time as the workers', because two grace periods in a row would outlast a
+            # reboot. The workers keep their shards until the instances have ended.
+            stop_instances(self.data_directory, timeout_s)
+        killed = [worker.id for worker in workers if not worker.wait(timeout_s)]
+        for master in masters:
+            master.request_stop()
+        return killed + [master.id for master in masters if not master.wait(timeout_s)]
 
     def _kill_instances(self) -> None:
         stop_instances(self.data_directory, 0)

@@ -30,6 +30,8 @@ SETTINGS = Path("/etc/fleet-coordinator")
 RELOAD_SCRIPT = Path(__file__).with_name("reload.sh")
 ID_VARIABLES = {"master": "COORDINATOR_ID", "worker": "WORKER_AGENT_ID"}
 START_TIMEOUT_S = 90.0
+STOP_TIMEOUT_S = 225
+"""A worker that joins has no configuration yet. With that of `clusterctl init machines`, it needs up to 125 s."""
 _ACCOUNTS = (
     'u fleet-master - "Fleet Coordinator master" /var/lib/fleet-master',
     'u fleet-worker - "Fleet Coordinator worker" /var/lib/fleet-worker',
@@ -111,11 +113,12 @@ def install(*, bundle: Path | None, joining: JoiningWorker | None, variables: Ma
         }
         _set_variables("worker", options)
     if "master" in installed_roles():
-        Service("fleet-master").enable(unit_settings("master"))
+        Service("fleet-master").enable(unit_settings("master"), stop_timeout_s=STOP_TIMEOUT_S)
     if "worker" in installed_roles():
         _prepare_worker(variables)
         # At shutdown, the worker hands off its shards before the local master stops.
-        Service("fleet-worker").enable(unit_settings("worker"), after="fleet-master.service")
+        settings = unit_settings("worker")
+        Service("fleet-worker").enable(settings, stop_timeout_s=STOP_TIMEOUT_S, after="fleet-master.service")
 
     for role, daemon_id in ids.items():
         service = Service(f"fleet-{role}")

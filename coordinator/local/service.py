@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import shutil
 import subprocess
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import psutil
 
+from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.runtime.files import named_working_directory
 from coordinator.local.daemons import program, running_with
 from coordinator.local.errors import LocalError
@@ -23,6 +25,8 @@ LINGERING_USERS = Path("/var/lib/systemd/linger")
 MANAGER_TIMEOUT_S = 30.0
 POLL_S = 0.1
 LOG_LINES = 20
+STOP_MARGIN_S = 40
+"""For handing off the shards and stopping the master. The default total is 110 s, and a user's systemd gets 120 s."""
 _UNIT = """\
 [Unit]
 Description=Fleet Coordinator (%N)
@@ -36,8 +40,8 @@ Type=exec
 TimeoutStartSec=1500
 Restart=on-failure
 RestartSec=5
-# Running steps may finish: first those of the instances, and then those of the workers.
-TimeoutStopSec=225
+# Running steps may finish.
+TimeoutStopSec={stop_timeout_s}
 LimitNOFILE=65536
 UMask=0077
 
@@ -109,7 +113,7 @@ class Service:
         """Return whether the caller is the service's main process."""
         return self.process_id() == os.getpid()
 
-    def install(self, machine: Machine, prefix: Sequence[str] = ()) -> None:
+    def install(self, machine: Machine, *, stop_timeout_s: int, prefix: Sequence[str] = ()) -> None:
         """Write the unit for this Python environment and directory, and restart it. Raises LocalError or OSError.
 
         Args:
@@ -124,13 +128,14 @@ class Service:
             ),
             start=_clusterctl_line("serve", "--dir", str(machine.directory), prefix=prefix),
         )
-        self.enable(settings + TASK_SETTINGS)
+        self.enable(settings + TASK_SETTINGS, stop_timeout_s=stop_timeout_s)
         self.restart()
 
-    def enable(self, settings: str, *, after: str = "") -> None:
+    def enable(self, settings: str, *, stop_timeout_s: int, after: str = "") -> None:
         """Write the unit with these lines of [Service], and start it at boot. Raises LocalError or OSError."""
         target = "multi-user.target" if self._is_root else "default.target"
-        unit = _UNIT.format(settings=settings.replace("%", "%%"), after=after, target=target)
+        escaped = settings.replace("%", "%%")
+        unit = _UNIT.format(settings=escaped, stop_timeout_s=stop_timeout_s, after=after, target=target)
         user_units = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config", "systemd/user").expanduser()
         units = SYSTEM_UNITS if self._is_root else user_units
         units.mkdir(parents=True, exist_ok=True)
@@ -146,6 +151,25 @@ class Service:
     def process_id(self) -> int:
         """Return the id of the main process, or 0 if there is none."""
         return int(self._ask("systemctl", "show", "--value", "--property=MainPID", self.name) or 0)
+
+    def shutdown_problem(self, stop_timeout_s: int) -> str:
+        """Return a warning if the machine's shutdown would kill the service before its own timeout, or else ""."""
+        if self._is_root:
+            return ""
+        # systemctl prints only a phrase, such as "1min 30s". This prints the type and a number: "t 90000000".
+        unit_path = f"/org/freedesktop/systemd1/unit/user_40{os.geteuid()}_2eservice"
+        query = ["org.freedesktop.systemd1", unit_path, "org.freedesktop.systemd1.Service", "TimeoutStopUSec"]
+        answer = self._ask("busctl", "--system", "get-property", *query)
+        allowed_s = int(answer.split()[1]) / 1e6 if answer else math.inf
+        if allowed_s >= stop_timeout_s:
+            return ""
+        # The last file by name wins, and a distribution may have a timeout.conf.
+        drop_in = SYSTEM_UNITS / f"user@{os.geteuid()}.service.d" / "zz-fleet.conf"
+        return (
+            f"a reboot gives your account's services {allowed_s:g} s to stop, but running turns may need "
+            f"{stop_timeout_s} s; as root, write the lines `[Service]` and `TimeoutStopSec={stop_timeout_s + 10}` "
+            f"to {drop_in}, and run `systemctl daemon-reload`"
+        )
 
     def _control(self, verb: str) -> None:
         if subprocess.call(["systemctl", *self._scope, verb, self.name], env=self._environment):
@@ -173,6 +197,11 @@ class Service:
         command = [tool, *self._scope, *arguments]
         done = subprocess.run(command, env=self._environment, capture_output=True, errors="replace", check=False)
         return "" if done.returncode else done.stdout.strip()
+
+
+def time_to_stop_s(worker: WorkerSettings) -> int:
+    """Return how long a machine may take to stop if its workers have these settings."""
+    return math.ceil(worker.step_grace_s + 2 * worker.stop_grace_s) + STOP_MARGIN_S
 
 
 def has_systemd() -> bool:

@@ -27,7 +27,7 @@ from worker_agent.cluster.blobs.service import BlobService
 from worker_agent.cluster.context import WorkerContext
 from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.common.process.confinement.plan import app_directory
-from worker_agent.common.process.stop_barrier import StopBarrier
+from worker_agent.common.process.stop_barrier import StopBarrier, wait_for_instances
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.tasks.load.sampler import LoadSampler
 from worker_agent.tasks.owner.host import Owners
@@ -212,13 +212,18 @@ class TaskParts:
         await asyncio.gather(*leaving)
 
     async def close_gateway(self, step_grace_s: float) -> None:
-        """Close the gateway after `drain`, together with the machine's other workers that are stopping."""
+        """Close the gateway after `drain`, together with the machine's other workers and instances if all stop."""
+        settings = self._context.settings
+        # Only Ctrl-C shortens this worker's grace, and it does not reach the instances.
+        instances_timeout_s = settings.step_grace_s + 2 * settings.stop_grace_s
+        others = [wait_for_instances(self._context.directory.parent, instances_timeout_s)]
         if self._tasks_ended:
-            await self._tasks_ended.arrive(step_grace_s)
+            others.append(self._tasks_ended.arrive(step_grace_s))
+        await asyncio.gather(*others)
         if self._gateway:
             await self._gateway.close()
         if self._requests_ended:
-            await self._requests_ended.arrive(self._context.settings.stop_grace_s)
+            await self._requests_ended.arrive(settings.stop_grace_s)
 
     def fill_metrics(self, metrics: NodeMetrics) -> None:
         """Add these parts' fields to the worker's metrics."""

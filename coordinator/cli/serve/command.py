@@ -24,7 +24,7 @@ from coordinator.cli.serve.workers import CAN_SHARE_SOCKETS, FurtherWorkers
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import LOOPBACK
 from coordinator.common.config.env_file import read_env_file
-from coordinator.common.config.loader import load, with_masters
+from coordinator.common.config.loader import load, with_masters, worker_settings
 from coordinator.common.console.options import TOKEN_WITHOUT_JOIN, join_token_option, pick_variables
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import RunnableGroup, Session, pass_session
@@ -46,7 +46,7 @@ from coordinator.local.machine import (
     save_config,
 )
 from coordinator.local.quickstart import READY_TIMEOUT_S
-from coordinator.local.service import Service, has_systemd
+from coordinator.local.service import Service, has_systemd, time_to_stop_s
 
 POLL_S = 0.5
 RESTART_DELAY_S = 2.0
@@ -252,7 +252,8 @@ def _install(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
         raise LocalError(_describe_removal(machine))
     sandbox = prepare_sandbox(machine.directory)
     service = Service()
-    service.install(machine, sandbox.prefix)
+    stop_timeout_s = time_to_stop_s(worker_settings(cluster.config, machine.worker_id))
+    service.install(machine, stop_timeout_s=stop_timeout_s, prefix=sandbox.prefix)
     summary = _wait_for_service(machine, cluster, client)
     advice = [
         f"The service starts at boot. For its log, run `{service.log_command}`.",
@@ -260,8 +261,8 @@ def _install(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
         f"After changing them, run `{service.command('reload')}`. After changing your code, run `clusterctl deploy`.",
     ]
     echo(join_lines(summary, "", *advice))
-    if sandbox.problem:
-        echo(f"warning: {sandbox.problem}", err=True)
+    for problem in filter(None, [sandbox.problem, service.shutdown_problem(stop_timeout_s)]):
+        echo(f"warning: {problem}", err=True)
 
 
 def _wait_for_service(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> str:

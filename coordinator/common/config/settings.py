@@ -301,7 +301,7 @@ class WorkerSettings:
     this long."""
     step_grace_s: Annotated[float, Range(0, 3600)] = 60.0
     """How long running tasks and cron runs may continue after SIGTERM. Tasks start no new step in the second half of
-    this time. After Ctrl-C, both get at most `stop_grace_s`."""
+    this time. After Ctrl-C, both get at most `stop_grace_s`. After raising either, repeat `serve install`."""
     app: Annotated[str, IMPORT_PATH] = ""
     """The app whose tasks this worker runs, as "module:app"; empty for none. See tools/docs/agents/handlers.md."""
     pools: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""Let the workers of one machine stop in step.
+"""Let the workers and the autoscaled instances of one machine stop in step.
 
 A turn may run on one, keep its state on a second and stream through a third. On the only machine nothing can take
 over, so a worker that left as soon as it was idle would cut off the turns of the others.
@@ -13,12 +13,25 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from coordinator.common.runtime.threads import in_thread
+from coordinator.features.scaling.provisioning.provisioners.local import is_alive, running_instances
 from coordinator.features.scaling.provisioning.stopping import is_stopping
 
 if sys.platform != "win32":  # There, a machine has one worker.
     import fcntl
 
 POLL_S = 0.05
+
+
+async def wait_for_instances(data_directory: Path, timeout_s: float) -> None:
+    """If the whole machine is stopping, wait until its instances have ended. Their tasks need the workers' shards."""
+    if not is_stopping(data_directory):
+        return
+    instances = await in_thread(running_instances, data_directory)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            while any(map(is_alive, instances)):  # noqa: ASYNC110
+                await asyncio.sleep(POLL_S)
 
 
 class StopBarrier:

@@ -244,8 +244,9 @@ def test_the_service_is_valid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     with monkeypatch.context() as patch:
         patch.setattr(subprocess, "call", lambda command, env: "restart" in command)
+        machine = Machine(tmp_path / "50% of $HOME", "1")
         with pytest.raises(LocalError, match="`systemctl restart fleet` failed"):
-            service.Service().install(Machine(tmp_path / "50% of $HOME", "1"), prefix=["/usr/bin/env", "--"])
+            service.Service().install(machine, stop_timeout_s=110, prefix=["/usr/bin/env", "--"])
     done = subprocess.run(["systemd-analyze", "verify", tmp_path / "fleet.service"], capture_output=True, check=True)
     assert b"fleet.service" not in done.stderr
 
@@ -258,7 +259,7 @@ def test_a_daemons_own_service_is_valid(role: str, tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(service, "SYSTEM_UNITS", tmp_path)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(subprocess, "call", lambda command, env: 0)
-    service.Service("own").enable(separate_accounts.unit_settings(role))
+    service.Service("own").enable(separate_accounts.unit_settings(role), stop_timeout_s=225)
     done = subprocess.run(["systemd-analyze", "verify", tmp_path / "own.service"], capture_output=True, text=True)
     assert all("is not executable" in line for line in done.stderr.splitlines() if "own.service" in line)
 

@@ -32,6 +32,14 @@ async def linger(ctx, started: str) -> None:
     await asyncio.sleep(8)  # Several rounds of the reconciler.
 
 @app.task(pool="gpt")
+async def outlast(ctx, started: str, allowed: str) -> None:
+    pathlib.Path(started).touch()
+    while not pathlib.Path(allowed).exists():
+        await asyncio.sleep(0.05)
+    await asyncio.sleep(2)  # An idle worker that did not wait would be gone by now.
+    await ctx.state.put("outlasted", True)
+
+@app.task(pool="gpt")
 async def variables(ctx) -> list:
     return [os.environ.get(name) for name in ("KEY", "REMOVED", "OF_POOL")]
 
@@ -145,3 +153,23 @@ def test_ctrl_c_stops_the_instances_and_starts_none(machine: Served, client: Clu
     machine.start()
     machine.wait_serving()
     wait_for_instance(client, other_than=stopped)
+
+
+def test_instances_and_workers_share_one_grace_period(machine: Served, client: ClusterClient, tmp_path: Path) -> None:
+    """Two in a row would outlast a reboot. The worker begins to stop at once, but stores the instance's last turn."""
+    wait_for_instance(client)
+    started = tmp_path / "started"
+    allowed = tmp_path / "allowed"
+    task = client.tasks.submit("outlast", {"started": str(started), "allowed": str(allowed)}, user="ann")
+    wait_until(started.exists, "the task runs")
+    stops_before = machine.log.read_text().count("stopping: received SIGTERM")
+    assert machine.process is not None
+    machine.process.terminate()
+    wait_until(lambda: machine.log.read_text().count("stopping: received SIGTERM") > stops_before, "w1 is stopping")
+    allowed.touch()
+    machine.wait_exit(0)
+
+    machine.start()
+    machine.wait_serving()
+    task.result(WAIT_S)
+    assert len(task.get().attempts) == 1

@@ -107,10 +107,15 @@ def find_processes(parent: Path) -> dict[Path, psutil.Process]:
     return {directory: process for directory, process, parent_id in found.values() if parent_id not in found}
 
 
+def running_instances(data_directory: Path) -> list[psutil.Process]:
+    """Return the processes of a cluster's local instances."""
+    parent = data_directory / DIRECTORY
+    return list(find_processes(parent).values()) if parent.exists() else []
+
+
 def stop_instances(data_directory: Path, timeout_s: float) -> None:
     """Stop all local instances of a cluster, and kill those that take longer than `timeout_s`."""
-    if (data_directory / DIRECTORY).exists():
-        _terminate(find_processes(data_directory / DIRECTORY).values(), timeout_s)
+    _terminate(running_instances(data_directory), timeout_s)
 
 
 def is_alive(process: psutil.Process) -> bool:
