@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -93,13 +94,22 @@ class Service:
             words.insert(0, f"XDG_RUNTIME_DIR={runtime_directory}")
         return " ".join(words)
 
+    def processes(self, machine: Machine) -> set[int]:
+        """Return the ids of the main process, and of the master and the first worker that it runs for a machine."""
+        main_id = self.process_id()
+        if not main_id:
+            return set()
+        process_ids = {main_id}
+        for process_id, daemon_id in running_with(machine.config_path):
+            with suppress(psutil.Error):
+                is_child = psutil.Process(process_id).ppid() == main_id
+                if is_child and daemon_id in (machine.master_id, machine.worker_id):
+                    process_ids.add(process_id)
+        return process_ids
+
     def is_running(self, machine: Machine) -> bool:
         """Return whether the service has started the daemons that run from a machine's directory."""
-        try:
-            parents = {psutil.Process(process_id).ppid() for process_id, _ in running_with(machine.config_path)}
-        except psutil.Error:
-            return False
-        return bool(parents) and parents == {self.process_id()}
+        return len(self.processes(machine)) > 1
 
     def recent_log(self) -> str:
         """Return the end of the service's log, or "" if this account may not read it."""

@@ -28,7 +28,7 @@ from coordinator.common.config.loader import load, with_masters, worker_settings
 from coordinator.common.console.options import TOKEN_WITHOUT_JOIN, join_token_option, pick_variables
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import RunnableGroup, Session, pass_session
-from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.errors import CoordinatorError, TimedOut
 from coordinator.common.model.extras import check_extra
 from coordinator.common.model.options import DAY_S
 from coordinator.common.rpc.locator import state_directory
@@ -45,13 +45,14 @@ from coordinator.local.machine import (
     load_config,
     save_config,
 )
-from coordinator.local.quickstart import READY_TIMEOUT_S
 from coordinator.local.service import Service, has_systemd, time_to_stop_s
 
 POLL_S = 0.5
 RESTART_DELAY_S = 2.0
 EXPLAIN_AFTER_S = 15.0
 """How long `serve` waits for the machine to become ready before it prints what it is waiting for."""
+INSTALL_WAIT_S = 900.0
+"""When `serve install` gives up without a verdict, so that a script does not hang. A release may load for 600 s."""
 
 
 _OPTIONS = (
@@ -153,10 +154,11 @@ def serve(session: Session, /, **values: Any) -> None:
 )
 @click.option("--id", "worker_id", help="With --separate-accounts and --join: the id of the worker to add.")
 def install(*, is_separate: bool, bundle: Path | None, worker_id: str | None, **values: Any) -> None:
-    """Install this machine as a systemd service, start it, and exit.
+    """Install this machine as a systemd service, and start it.
 
     The service `fleet` runs `clusterctl serve` under your account. It uses this Python environment, so to upgrade,
-    repeat the command from a new one.
+    repeat the command from a new one. The command waits until the machine serves. It exits with 1 if the app or a
+    daemon fails, and with 4 if the service is still starting after 15 minutes.
 
     With --separate-accounts, which needs root, the services are `fleet-master` and `fleet-worker`. Their keys and
     settings come from --bundle, or --join adds a worker with a worker's token. Running ones are not restarted.
@@ -254,7 +256,7 @@ def _install(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
     service = Service()
     stop_timeout_s = time_to_stop_s(worker_settings(cluster.config, machine.worker_id))
     service.install(machine, stop_timeout_s=stop_timeout_s, prefix=sandbox.prefix)
-    summary = _wait_for_service(machine, cluster, client)
+    summary = _wait_for_service(service, machine, cluster, client)
     advice = [
         f"The service starts at boot. For its log, run `{service.log_command}`.",
         f"It has the variables in {machine.env_path}, and none of this shell's.",
@@ -265,8 +267,11 @@ def _install(machine: Machine, cluster: MachineCluster, client: ClusterClient) -
         echo(f"warning: {problem}", err=True)
 
 
-def _wait_for_service(machine: Machine, cluster: MachineCluster, client: ClusterClient) -> str:
-    deadline_s = time.monotonic() + READY_TIMEOUT_S
+def _wait_for_service(service: Service, machine: Machine, cluster: MachineCluster, client: ClusterClient) -> str:
+    """Return the summary once the service serves. It has failed if a process exits, but not because it is slow."""
+    started_s = time.monotonic()
+    earlier_processes: set[int] = set()
+    explanation = ""
     while True:
         try:
             return describe_serving(machine, cluster, client)
@@ -275,12 +280,22 @@ def _wait_for_service(machine: Machine, cluster: MachineCluster, client: Cluster
                 f"the service is installed, but its worker reports: {error}; the service has none of this shell's "
                 f"variables, so if the app needs one, put it into {machine.env_path}, or repeat this with --env NAME"
             ) from None
-        except NotServing as reason:
-            if time.monotonic() > deadline_s:
-                service = Service()
-                echo(join_lines(*service.recent_log().splitlines()), err=True)
-                problem = f"the service is installed, but not serving after {READY_TIMEOUT_S:g} s: {reason}"
-                raise LocalError(f"{problem}; it keeps trying, so follow `{service.log_command}`") from None
+        except NotServing as error:
+            reason = str(error)
+
+        processes = service.processes(machine)
+        if not processes or earlier_processes - processes:
+            echo(join_lines(*service.recent_log().splitlines()), err=True)
+            problem = "the service is installed, but one of its processes has exited"
+            raise LocalError(f"{problem}; it keeps trying, so follow `{service.log_command}`")
+        earlier_processes = processes
+
+        waited_s = time.monotonic() - started_s
+        if waited_s > INSTALL_WAIT_S:
+            raise TimedOut(f"the service is installed, and still starting after {INSTALL_WAIT_S:g} s: {reason}")
+        if waited_s > EXPLAIN_AFTER_S and reason != explanation:
+            explanation = reason
+            echo(f"not serving yet: {reason}", err=True)
         time.sleep(POLL_S)
 
 
