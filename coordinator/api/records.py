@@ -1250,7 +1250,7 @@ class GetStatusResponse(Record, proto="cluster.GetStatusResponse"):
     critical_problems: int = 0
     """How many of the first problems are critical. The rest are warnings."""
     notes: Sequence[str] = field(default_factory=list)
-    """Limits of the workers' machines that do not affect health, such as a sandbox without a cgroup."""
+    """Remarks that do not affect health, such as a handler that blocks its event loop."""
     master_failures_survived: int = 0
     """How many more masters can fail at once without losing the quorum."""
     worker_failures_survived: int = 0
@@ -1262,6 +1262,9 @@ class GetStatusResponse(Record, proto="cluster.GetStatusResponse"):
     operators."""
     problems_naming_users: Sequence[str] = field(default_factory=list)
     """Those of the problems that may name a user. A stateless instance gets them in neither list."""
+    confinement_gaps: Sequence[str] = field(default_factory=list)
+    """Limits and protections that a worker's machine cannot enforce. They do not affect health, because some
+    machines, such as containers, never can."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -32,6 +32,7 @@ def _problem_lines(response: records.GetStatusResponse) -> list[str]:
     warnings = [paragraph(problem, "critical: ") for problem in response.problems[:critical]]
     warnings += [paragraph(line, "app error: ") for line in _describe_app_errors(response.app_errors)]
     warnings += [paragraph(problem, "warning: ") for problem in response.problems[critical:]]
+    warnings += [paragraph(gap, "warning: ") for gap in response.confinement_gaps]
     warnings += [paragraph(line, "in progress: ") for line in response.progress]
     warnings += [paragraph(line, "note: ") for line in response.notes]
     return [*warnings, ""] if warnings else []

@@ -507,6 +507,7 @@ class GetStatusResponse(_message.Message):
     COPIES_MIN_FIELD_NUMBER: _builtins.int
     APP_ERRORS_FIELD_NUMBER: _builtins.int
     PROBLEMS_NAMING_USERS_FIELD_NUMBER: _builtins.int
+    CONFINEMENT_GAPS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster id."""
     cluster_name: _builtins.str
@@ -567,7 +568,7 @@ class GetStatusResponse(_message.Message):
 
     @_builtins.property
     def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Limits of the workers' machines that do not affect health, such as a sandbox without a cgroup."""
+        """Remarks that do not affect health, such as a handler that blocks its event loop."""
 
     @_builtins.property
     def app_errors(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -576,6 +577,12 @@ class GetStatusResponse(_message.Message):
     @_builtins.property
     def problems_naming_users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Those of the problems that may name a user. A stateless instance gets them in neither list."""
+
+    @_builtins.property
+    def confinement_gaps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Limits and protections that a worker's machine cannot enforce. They do not affect health, because some machines,
+        such as containers, never can.
+        """
 
     def __init__(
         self,
@@ -607,10 +614,11 @@ class GetStatusResponse(_message.Message):
         copies_min: _builtins.int = ...,
         app_errors: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         problems_naming_users: _abc.Iterable[_builtins.str] | None = ...,
+        confinement_gaps: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_errors", b"app_errors", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version", b"cluster_version", "copies_min", b"copies_min", "critical_problems", b"critical_problems", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "master_failures_survived", b"master_failures_survived", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "notes", b"notes", "pools", b"pools", "problems", b"problems", "problems_naming_users", b"problems_naming_users", "progress", b"progress", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms", "worker_failures_survived", b"worker_failures_survived"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_errors", b"app_errors", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version", b"cluster_version", "confinement_gaps", b"confinement_gaps", "copies_min", b"copies_min", "critical_problems", b"critical_problems", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "master_failures_survived", b"master_failures_survived", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "notes", b"notes", "pools", b"pools", "problems", b"problems", "problems_naming_users", b"problems_naming_users", "progress", b"progress", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms", "worker_failures_survived", b"worker_failures_survived"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -32,6 +32,7 @@ from coordinator.common.model.errors import CoordinatorError, TimedOut
 from coordinator.common.model.extras import check_extra
 from coordinator.common.model.options import DAY_S
 from coordinator.common.rpc.locator import state_directory
+from coordinator.common.runtime.delegation import vacate_for_children
 from coordinator.common.runtime.files import write_durably
 from coordinator.local import separate_accounts
 from coordinator.local.apparmor import prepare_sandbox
@@ -130,6 +131,7 @@ def serve(session: Session, /, **values: Any) -> None:
     if click.get_current_context().invoked_subcommand:
         return
     check_extra("server", "a cluster")
+    vacate_for_children()
     shell = dict(os.environ)
     try:
         machine = _set_up(_Options(**values), is_installation=False)

@@ -110,7 +110,8 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, inputs: S
     response.critical_problems = len(critical)
     response.progress.extend(_restarts(state, inputs))
     response.progress.extend(_progress(state, inputs.plan))
-    response.notes.extend(_worker_notes(state, inputs))
+    response.confinement_gaps.extend(_confinement_gaps(state, inputs))
+    response.notes.extend(_block_notes(state, inputs))
 
 
 def _fill_failures_survived(response: cluster_pb2.GetStatusResponse, state: State, inputs: StatusInputs) -> None:
@@ -150,17 +151,22 @@ def _source_problems(state: State, inputs: StatusInputs) -> list[str]:
     return sorted({each for name in owners if name in inputs.metrics for each in inputs.metrics[name].source_problems})
 
 
-def _worker_notes(state: State, inputs: StatusInputs) -> list[str]:
+def _confinement_gaps(state: State, inputs: StatusInputs) -> list[str]:
+    return _by_workers({name: each.confinement_gaps for name, each in inputs.metrics.items() if name in state.nodes})
+
+
+def _block_notes(state: State, inputs: StatusInputs) -> list[str]:
+    running = [name for name in inputs.connected or () if name in state.nodes and name in inputs.metrics]
+    return _by_workers({name: [inputs.metrics[name].block_note] for name in running})
+
+
+def _by_workers(reports: Mapping[str, Sequence[str]]) -> list[str]:
+    """Return each distinct line of the workers' reports once, with the workers that it is about."""
     workers: dict[str, list[str]] = {}
-    for name, metrics in sorted(inputs.metrics.items()):
-        if name not in state.nodes:
-            continue
-        notes = list(metrics.confinement_gaps)
-        if metrics.block_note and name in (inputs.connected or ()):
-            notes.append(metrics.block_note)
-        for note in notes:
-            workers.setdefault(note, []).append(name)
-    return [f"on {format_names(names)}, {note}" for note, names in workers.items()]
+    for name, lines in sorted(reports.items()):
+        for line in filter(None, lines):
+            workers.setdefault(line, []).append(name)
+    return [f"on {format_names(names)}, {line}" for line, names in workers.items()]
 
 
 def _progress(state: State, plan: Plan) -> list[str]:

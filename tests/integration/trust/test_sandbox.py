@@ -277,7 +277,7 @@ def test_disk_use_waits_for_the_rate(client: ClusterClient, name: str, arguments
 
 def test_status_says_whether_limits_are_approximate(client: ClusterClient) -> None:
     has_cgroup = "/sandboxes-" in Path(f"/proc/{_program(client).pid}/cgroup").read_text()
-    assert any("approximate" in note for note in client.status().notes) != has_cgroup
+    assert any("approximate" in gap for gap in client.status().confinement_gaps) != has_cgroup
 
 
 def _program(client: ClusterClient) -> psutil.Process:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import errno
 import hashlib
-import os
 import re
 import threading
 import time
@@ -18,6 +17,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from coordinator.common.runtime.delegation import UNIFIED, enable_controllers, own_groups, vacate, write_control
 from worker_agent.common.sandbox.processes import TASKS_MAX, Processes
 
 FREEZE_S_MAX = 1.0
@@ -26,11 +26,6 @@ FREEZE_S_MAX = 1.0
 Giving up is safe: a process blocked on disk I/O freezes only when the I/O ends, but cannot run before that either.
 """
 _V1 = ("memory", "pids", "freezer", "cpu", "cpuacct")
-_V2 = ("memory", "pids", "cpu", "io")
-_UNIFIED = ""
-"""Name of the single cgroup v2 hierarchy in /proc/self/cgroup. Version 1 has a named hierarchy per controller."""
-_LEAF = "worker"
-"""Name of the child cgroup that the worker moves to. In v2, a cgroup whose children have controllers must be empty."""
 
 
 class Cgroups:
@@ -42,11 +37,11 @@ class Cgroups:
         `worker` is unique on this machine, and the same after a restart.
         """
         self._lock = threading.Lock()
-        own = _own_groups()
+        own = own_groups()
         self.is_v2 = "memory" not in own
-        if self.is_v2 and _UNIFIED in own:
-            own[_UNIFIED] = _prepare_v2(own[_UNIFIED])
-        hierarchies = (_UNIFIED,) if self.is_v2 else _V1
+        if self.is_v2 and UNIFIED in own:
+            own[UNIFIED] = vacate(own[UNIFIED])
+        hierarchies = (UNIFIED,) if self.is_v2 else _V1
         for name in hierarchies:
             if name not in own:
                 raise OSError(errno.ENOENT, "not mounted", name or "cgroup2")
@@ -64,7 +59,7 @@ class Cgroups:
             for directory in directories.values():
                 directory.mkdir(parents=True, exist_ok=True)
             if self.is_v2:
-                _limit_v2(user_groups[_UNIFIED], memory_bytes_max)
+                _limit_v2(user_groups[UNIFIED], memory_bytes_max)
             else:
                 _limit_v1(user_groups, name, memory_bytes_max)
         return directories
@@ -83,7 +78,7 @@ class Cgroups:
         leftovers = {directory for top in self._tops.values() for directory in top.glob("*/*/")}
         for directory in leftovers:
             with suppress(OSError):  # In v1, a frozen process does not die.
-                _write(directory / "freezer.state", "THAWED")
+                write_control(directory / "freezer.state", "THAWED")
             self.remove([directory])
 
 
@@ -104,7 +99,7 @@ class Group(Processes):
         self._directories = cgroups.create(user, str(launcher_id), memory_bytes_max)
         try:
             for directory in self._directories.values():
-                _write(directory / "cgroup.procs", str(launcher_id))
+                write_control(directory / "cgroup.procs", str(launcher_id))
             super().__init__(launcher_id, send_signal)
         except OSError:
             cgroups.remove(self._directories.values())
@@ -132,13 +127,13 @@ class Group(Processes):
     def freeze(self, is_frozen: bool) -> None:
         """Pause or resume all processes with the cgroup freezer. The programs cannot notice or undo it."""
         if self._cgroups.is_v2:
-            _write(self._file("cgroup.freeze"), str(int(is_frozen)))
+            write_control(self._file("cgroup.freeze"), str(int(is_frozen)))
             state = self._file("cgroup.events")
             wanted = "frozen 1"
         else:
             state = self._file("freezer.state")
             wanted = "FROZEN" if is_frozen else "THAWED"
-            _write(state, wanted)
+            write_control(state, wanted)
         deadline_s = time.monotonic() + FREEZE_S_MAX
         while is_frozen and wanted not in state.read_text() and time.monotonic() < deadline_s:
             time.sleep(0.001)
@@ -150,7 +145,7 @@ class Group(Processes):
 
     def _file(self, name: str) -> Path:
         controller, _, _ = name.partition(".")
-        hierarchy = _UNIFIED if self._cgroups.is_v2 else controller
+        hierarchy = UNIFIED if self._cgroups.is_v2 else controller
         return self._directories[hierarchy] / name
 
     def _count(self, name: str, label_pattern: str) -> int:
@@ -161,69 +156,21 @@ class Group(Processes):
 
 def _limit_v1(user_groups: dict[str, Path], sandbox: str, memory_bytes_max: int) -> None:
     memory = user_groups["memory"]
-    _write(memory / "memory.limit_in_bytes", str(memory_bytes_max))
-    _write(user_groups["pids"] / "pids.max", str(TASKS_MAX))
+    write_control(memory / "memory.limit_in_bytes", str(memory_bytes_max))
+    write_control(user_groups["pids"] / "pids.max", str(TASKS_MAX))
     with suppress(FileNotFoundError):  # The kernel does not count swap.
-        _write(memory / "memory.memsw.limit_in_bytes", str(memory_bytes_max))
+        write_control(memory / "memory.memsw.limit_in_bytes", str(memory_bytes_max))
     with suppress(OSError):  # Socket buffers are counted apart, and only in a group with this limit.
-        _write(memory / sandbox / "memory.kmem.tcp.limit_in_bytes", str(memory_bytes_max // 4))
+        write_control(memory / sandbox / "memory.kmem.tcp.limit_in_bytes", str(memory_bytes_max // 4))
 
 
 def _limit_v2(user_group: Path, memory_bytes_max: int) -> None:
-    _enable_controllers(user_group.parent)
-    _enable_controllers(user_group)
-    _write(user_group / "memory.max", str(memory_bytes_max))
-    _write(user_group / "pids.max", str(TASKS_MAX))
+    enable_controllers(user_group.parent)
+    enable_controllers(user_group)
+    write_control(user_group / "memory.max", str(memory_bytes_max))
+    write_control(user_group / "pids.max", str(TASKS_MAX))
     with suppress(FileNotFoundError):  # The kernel does not count swap.
-        _write(user_group / "memory.swap.max", "0")
-
-
-def _own_groups() -> dict[str, Path]:
-    """Return the directory of this process's group in each hierarchy."""
-    groups = {}
-    for line in Path("/proc/self/cgroup").read_text().splitlines():
-        _, names, path = line.split(":", 2)
-        for name in names.split(","):
-            groups[name] = Path(path)
-
-    directories = {}
-    for line in Path("/proc/self/mountinfo").read_text(errors="replace").splitlines():
-        _, _, _, root, mount_point, *_, file_system, _, options = line.split(" ")
-        if file_system not in ("cgroup", "cgroup2"):
-            continue
-        hierarchies = options.split(",") if file_system == "cgroup" else [_UNIFIED]
-        for name in hierarchies:
-            # A container mounts only the part of a hierarchy that is beneath `root`.
-            if name in groups and groups[name].is_relative_to(root):
-                directories[name] = mount_point / groups[name].relative_to(root)
-    return directories
-
-
-def _prepare_v2(own: Path) -> Path:
-    """Enable the controllers for the children of the worker's group, and return that group."""
-    if own.name == _LEAF:
-        own = own.parent
-    elif (own / "cgroup.type").exists():  # The machine's root group may have both processes and children.
-        members = set(map(int, (own / "cgroup.procs").read_text().split()))
-        # Process 1 shows that the group is a whole container. Otherwise others' processes are not ours to move.
-        if members != {os.getpid()} and 1 not in members:
-            raise OSError(errno.EBUSY, "it has other processes", str(own))
-        (own / _LEAF).mkdir(exist_ok=True)
-        for process_id in members:
-            with suppress(ProcessLookupError):
-                _write(own / _LEAF / "cgroup.procs", str(process_id))
-    _enable_controllers(own)
-    return own
-
-
-def _enable_controllers(directory: Path) -> None:
-    available = (directory / "cgroup.controllers").read_text().split()
-    _write(directory / "cgroup.subtree_control", " ".join(f"+{name}" for name in _V2 if name in available))
-
-
-def _write(path: Path, text: str) -> None:
-    with open(os.open(path, os.O_WRONLY), "w") as file:  # Creating a missing file would fail with another error.
-        file.write(text)
+        write_control(user_group / "memory.swap.max", "0")
 
 
 def _digest(name: str) -> str:

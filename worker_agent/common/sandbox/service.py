@@ -58,7 +58,10 @@ class Sandboxes:
         if self._problem:
             return f"workspaces cannot run programs, because {self._problem}"
         if self._cgroup_problem:
-            return f"the limits of sandboxes are approximate, because no cgroup is delegated ({self._cgroup_problem})"
+            return (
+                f"the limits of sandboxes are approximate, because no cgroup is delegated ({self._cgroup_problem}); "
+                "for exact limits, run it as a service (`clusterctl serve install`) on a machine with cgroups v2"
+            )
         return ""
 
     async def probe(self) -> None:
