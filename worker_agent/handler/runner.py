@@ -133,6 +133,13 @@ class Runner:
         if copies := self._resources.find(Copies):
             await copies.forget(user)
 
+    async def trim_copies(self, share: float) -> bool:
+        """Set this process's share of the cache of workspaces, and evict the excess. Return whether any copy stays."""
+        copies = self._resources.get(Copies)
+        copies.share = share
+        await copies.trim()
+        return copies.cost_bytes > 0
+
     async def run(
         self, invocation: Invocation, runtime: Runtime, on_start: Callable[[], object] = lambda: None
     ) -> tuple[str, Changes, str]:

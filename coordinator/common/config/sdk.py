@@ -101,8 +101,8 @@ class WorkspaceSettings:
     files_max: Annotated[int, Range(1, 1_000_000)] = 50_000
     """Files, directories and links of one user."""
     cache_bytes_max: Annotated[int, Range(0, 1 << 44)] = 2_147_483_648
-    """Size of the local copies that each handler process keeps between tasks. Each file counts as its size plus 16
-    KiB."""
+    """Size of the local copies that a machine keeps between tasks. They are also evicted when its disk is short of
+    space. Each file counts as its size plus 16 KiB."""
 
 
 @dataclass(frozen=True, slots=True)

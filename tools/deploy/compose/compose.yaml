@@ -37,8 +37,6 @@ x-master: &master
 # Three services instead of three replicas, because each agent needs its own id and volume.
 x-agent: &agent
   <<: *fleet
-  # Workspaces are in /tmp, which Docker would mount noexec.
-  tmpfs: ["/tmp:exec"]
   # The sandbox creates namespaces and mounts its own /proc, which Docker's defaults forbid.
   security_opt:
     - no-new-privileges:true

@@ -17,6 +17,11 @@ def divide_limits(worker_count: int) -> None:
     _worker_count = worker_count
 
 
+def machine_share() -> float:
+    """Return the fraction of its machine that this worker may use."""
+    return 1 / _worker_count
+
+
 def read_limits(root: Path = Path("/")) -> CgroupLimits:
     """Return the limits, from the `proc` and `sys` file systems under `root`."""
     return own_share(read_cgroup_limits(root))

@@ -133,6 +133,13 @@ class ForgetUser(Request[None]):
     user: str
 
 
+class TrimCopies(Request[bool]):
+    """Evict the copies of workspaces for which there is no room. The answer is whether the process still has any."""
+
+    share: float
+    """The fraction of `workspace.cache_bytes_max` that the process may use from now on."""
+
+
 class CollectMetrics(
     Request[tuple[list[tuple[str, str, float, int]], list[tuple[str, str, int]], list[tuple[str, str, str]]]]
 ):
@@ -256,6 +263,7 @@ Command: TypeAlias = (
     | AnnounceMessage
     | ReadStoppedCall
     | ForgetUser
+    | TrimCopies
     | CollectMetrics
     | CollectLatencies
     | Ping

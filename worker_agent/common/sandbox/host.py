@@ -112,7 +112,10 @@ class Sandbox:
         self._disk_problem = ""
 
     async def start(self, workspace: str, parent: str, bytes_max: int, files_max: int) -> None:
-        """Start the sandbox on the directory `workspace`, which must be beneath `parent`. Raises StartError."""
+        """Start the sandbox on the directory `workspace`, which must be beneath the real path `parent`.
+
+        Raises StartError.
+        """
         try:
             await self._in_thread(lambda: self._start(workspace, parent, bytes_max, files_max))
         except OSError as error:
@@ -211,7 +214,7 @@ class Sandbox:
             directory = os.open(workspace, os.O_PATH | os.O_DIRECTORY)
             stack.callback(os.close, directory)
             real_workspace = os.readlink(f"/proc/self/fd/{directory}")
-            if not is_within(real_workspace, os.path.realpath(parent)):
+            if not is_within(real_workspace, parent):  # A handler could redirect `parent`, so it is not resolved.
                 raise StartError(f"{real_workspace} is not a workspace")
 
             socket_file = os.open(f"../{CONTROL_NAME}", os.O_PATH, dir_fd=directory)

@@ -69,7 +69,7 @@ class Mounts:
         options += ["--size", str(self._memory_bytes_max // 4), "--tmpfs", "/dev/shm"]
         options += ["--symlink", "/tmp", "/var/tmp"]
 
-        # The temporary directory holds other users' workspaces.
+        # Under `AppTester`, the temporary directory holds other users' workspaces.
         hidden = [*self._secrets, *_NOT_SOFTWARE, os.path.realpath(tempfile.gettempdir())]
         paths = {*self._read_only, *filter(os.path.exists, hidden)}
         mounted: list[str] = []

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import os
 import sys
-import tempfile
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime.files import remove_tree
+from coordinator.common.runtime.threads import in_thread
+from worker_agent.common.process.temporary import create_directory
 from worker_agent.common.sandbox.bubblewrap import StartError
 from worker_agent.common.sandbox.client import SandboxClient
 from worker_agent.common.sandbox.host import Sandbox
@@ -39,17 +42,24 @@ def ask_proxy():
 for script in ("./script", "/tmp/script"):
     attempt(f"cannot write {script}", lambda: open(script, "wb", 0).write(b"#!/bin/sh\n"))
     attempt("cannot change a mode", lambda: not os.chmod(script, 0o755))
-    attempt(f"cannot execute {script}; mount the worker's TMPDIR with exec", lambda: not os.system(script))
+    attempt(f"cannot execute {script}; mount the data directory with exec", lambda: not os.system(script))
 attempt("cannot use the proxy", ask_proxy)
 for path in sys.argv[1:]:
     attempt(f"can read {path}", lambda: not is_readable(path))
 """
 
 
-async def find_problem(sandbox: Sandbox, environment: dict[str, str], secrets: Sequence[str]) -> str:
-    """Start, test and stop a sandbox. Return what is wrong with it, or "". It must not be able to read `secrets`."""
+async def find_problem(sandbox: Sandbox, environment: dict[str, str], *, secrets: Sequence[str], root: str) -> str:
+    """Start, test and stop a sandbox. Return what is wrong with it, or "".
+
+    Args:
+        secrets: The paths that it must not be able to read.
+        root: Where the workspaces are. See `create_directory`.
+    """
     try:
-        with tempfile.TemporaryDirectory(prefix="sandbox-probe-") as parent:
+        async with AsyncExitStack() as stack:
+            parent = await in_thread(create_directory, root)
+            stack.push_async_callback(in_thread, remove_tree, parent)
             workspace = os.path.join(parent, "workspace")
             os.mkdir(workspace)
 
@@ -59,12 +69,10 @@ async def find_problem(sandbox: Sandbox, environment: dict[str, str], secrets: S
 
             refuse_all = EgressPolicy(allowed=(), only=())
             client = SandboxClient(Network("sandbox", refuse_all, is_probe=True))
-            try:
-                await client.connect(workspace, start)
-                return await _run_program(client, secrets)
-            finally:
-                await client.close()
-                await sandbox.stop()
+            stack.push_async_callback(sandbox.stop)
+            stack.push_async_callback(client.close)
+            await client.connect(workspace, start)
+            return await _run_program(client, secrets)
     except (StartError, CoordinatorError, OSError) as error:
         return str(error)
 

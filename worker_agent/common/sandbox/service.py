@@ -32,8 +32,14 @@ class Unmetered:
 class Sandboxes:
     """Starts the sandboxes of one worker or `AppTester`."""
 
-    def __init__(self, settings: SandboxSettings, hidden: Iterable[str] = ()) -> None:
-        """Store the settings. `hidden` lists the paths that sandboxed programs must not see."""
+    def __init__(self, settings: SandboxSettings, hidden: Iterable[str] = (), *, temporary_root: str = "") -> None:
+        """Store the settings.
+
+        Args:
+            hidden: The paths that sandboxed programs must not see.
+            temporary_root: The directory beneath which the workspaces are; empty for the system's temporary one.
+        """
+        self._temporary_root = temporary_root
         self._settings = settings
         self._hidden = list(hidden)
         self._cgroups: Cgroups | None = None
@@ -88,4 +94,4 @@ class Sandboxes:
     async def _try(self) -> str:
         self._bubblewrap = await in_thread(Bubblewrap, self._settings, self._hidden)
         sandbox, environment = self._create(Unmetered())
-        return await find_problem(sandbox, environment, self._bubblewrap.secrets)
+        return await find_problem(sandbox, environment, secrets=self._bubblewrap.secrets, root=self._temporary_root)

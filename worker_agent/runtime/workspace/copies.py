@@ -1,18 +1,25 @@
-"""Cache users' workspaces on disk for one handler process, each in `TMPDIR/workspaces-RANDOM/RANDOM/workspace`."""
+"""Cache users' workspaces on disk for one handler process, each in `TMPDIR/workspaces-RANDOM/RANDOM/workspace`.
+
+The copies share a disk with the shards, so they are evicted well before those would refuse writes.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import secrets
-import tempfile
 import weakref
+from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from coordinator.common.runtime.files import remove_tree
+from coordinator.common.runtime.space import measure_space
+from worker_agent.common.process.temporary import own_directory
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.workspace.manifest import Manifest
+from worker_agent.runtime.workspace.programs import DISK_FACTOR
 from worker_agent.runtime.workspace.threads import in_own_thread
 from worker_agent.runtime.workspace.tree import Listing, Tree
 
@@ -36,15 +43,22 @@ class Copies:
     """An LRU cache of local workspace directories, each of which is lent to one task at a time."""
 
     def __init__(self, settings: SdkSettings) -> None:
-        self._bytes_max = settings.workspace.cache_bytes_max
+        self._settings = settings.workspace
+        self.share = 1.0
+        """The fraction of the machine's `workspace.cache_bytes_max` that this process may use."""
         # The worker removes a handler's TMPDIR when its process ends.
-        self.directory = os.path.realpath(tempfile.mkdtemp(prefix="workspaces-"))
+        self.directory = os.path.join(own_directory(), f"workspaces-{secrets.token_hex(4)}")
         self._remove_all = weakref.finalize(self, remove_tree, self.directory)
         self._remove_all.atexit = False  # A fork would run it too.
         self._idle: dict[str, Copy] = {}
         """The cached copies that no task is using, by user, least recently used first."""
         self._lent: set[Copy] = set()
         self._removals: dict[asyncio.Task[None], str] = {}
+
+    @property
+    def cost_bytes(self) -> int:
+        """The size of the copies that no task is using."""
+        return sum(each.cost_bytes for each in self._idle.values())
 
     async def lend(self, user: str, *, is_new: bool = False) -> Copy:
         """Return the user's idle copy or an empty one. Call `take_back` afterwards."""
@@ -58,7 +72,7 @@ class Copies:
         return copy
 
     def take_back(self, copy: Copy, listing: Listing | None) -> None:
-        """Return a lent copy to the cache, and evict the least recently used copies if the cache is too large.
+        """Return a lent copy to the cache. Call `trim` afterwards.
 
         `listing` lists the copy's files. The copy is deleted instead if that is None or empty, or its user was erased.
         """
@@ -70,11 +84,17 @@ class Copies:
             self._remove(self._idle.pop(copy.user))
         self._idle[copy.user] = copy
         copy.cost_bytes = sum(FILE_COST_BYTES + status.st_size for status in listing.values())
-        cost_bytes = sum(each.cost_bytes for each in self._idle.values())
-        while cost_bytes > self._bytes_max:
+
+    async def trim(self) -> None:
+        """Evict the least recently used copies while the cache is too large, or the disk is short of space."""
+        if not self._idle:
+            return
+        missing_bytes = await in_own_thread(self._measure_missing_bytes)
+        excess_bytes = max(missing_bytes, self.cost_bytes - self.share * self._settings.cache_bytes_max)
+        while excess_bytes > 0 and self._idle:
             oldest = self._idle.pop(next(iter(self._idle)))
             self._remove(oldest)
-            cost_bytes -= oldest.cost_bytes
+            excess_bytes -= oldest.cost_bytes
 
     async def forget(self, user: str) -> None:
         """Delete an erased user's local copies. A copy that is in use is deleted when its task returns it."""
@@ -92,6 +112,13 @@ class Copies:
         await asyncio.gather(*self._removals)
         self._idle.clear()
         await in_own_thread(self._remove_all)
+
+    def _measure_missing_bytes(self) -> int:
+        """Return how much space must be freed for the shards' reserve, and for one more workspace. Blocks."""
+        with suppress(FileNotFoundError):  # The directory has been deleted, so its copies take no space.
+            free_bytes, reserve_bytes = measure_space(Path(self.directory))
+            return 2 * reserve_bytes + DISK_FACTOR * self._settings.bytes_max - free_bytes
+        return 0
 
     def _removals_of(self, user: str) -> list[asyncio.Task[None]]:
         return [task for task, owner in self._removals.items() if owner == user]

@@ -17,6 +17,7 @@ import time
 from collections import defaultdict
 from collections.abc import Container, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
 from typing import NamedTuple
 
 from worker_agent.errors import WorkspaceTooLarge
@@ -82,12 +83,19 @@ class Tree:
         self.is_exposed = is_exposed
         self._omitted = {}
 
+    def create_and_scan(self, limits: Limits) -> Listing:
+        """Like `scan`, for a copy that is about to be restored. It may be new, or have been deleted meanwhile."""
+        copy_directory = Path(self.path).parent
+        for directory in (copy_directory.parent, copy_directory, Path(self.path)):
+            directory.mkdir(0o700, parents=True, exist_ok=True)
+        return self.scan(limits)
+
     def scan(self, limits: Limits) -> Listing:
         """List the tree. Raises WorkspaceTooLarge at the first entry beyond a limit."""
         listing = Listing()
         size_bytes = 0
         pending = [""]
-        os.makedirs(self.path, 0o700, exist_ok=True)
+        self._check_exists()
         with self.operation():
             while pending:
                 for path, status in self._list(pending.pop()):
@@ -127,6 +135,7 @@ class Tree:
             parent = entries.get(posixpath.dirname(path))
             if "/" not in path or (parent and parent.kind == "directory"):
                 entries.setdefault(path, link)
+        self._check_exists()
 
     def read_chunk(self, path: str, index: int) -> bytes:
         """Return one chunk of a file, or nothing if the file is gone."""
@@ -238,6 +247,15 @@ class Tree:
             yield
         finally:
             self._close_directory()
+
+    def _check_exists(self) -> None:
+        """Raise OSError if the whole copy has been deleted, so that this is not stored as a deletion of its files."""
+        if os.path.isdir(self.path):
+            return
+        if self.is_exposed and os.path.isdir(os.path.dirname(self.path)):  # The handler has deleted all its files.
+            os.mkdir(self.path, 0o700)
+            return
+        raise OSError(f"the workspace's copy in {self.path} was deleted while it was in use; its last version is kept")
 
     def _list(self, path: str) -> Iterator[tuple[str, os.stat_result]]:
         prefix = f"{path}/" if path else ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import tempfile
 import time
 from collections import defaultdict
@@ -47,7 +48,7 @@ class LocalProcess:
         checks_replay: bool,
     ) -> None:
         """What a handler raises is put into `errors`, by its task's id."""
-        self.temporary = tempfile.gettempdir()
+        self.temporary = os.path.realpath(tempfile.gettempdir())
         self.retired = asyncio.Event()
         self.id = "local"
         self.task_names = frozenset(app.handlers)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import glob
 import itertools
-import tempfile
+import os
 import threading
 import time
 from collections import defaultdict
@@ -19,6 +19,8 @@ from tests.support.cluster import unique_name
 from tests.support.waiting import WAIT_S, wait_until
 
 APP = "tests.support.apps.residents:app"
+CLUSTERS_VARIABLE = "TEST_CLUSTERS_DIRECTORY"
+"""Names the directory that holds the directories of the tests' clusters. conftest.py sets it."""
 
 
 def tell(client: ClusterClient, user: str, **order: Any) -> dict[str, Any]:
@@ -30,7 +32,7 @@ def tell(client: ClusterClient, user: str, **order: Any) -> dict[str, Any]:
 def directory_of(run: str) -> Path | None:
     """Return the directory in which a run of the program works, while it exists."""
     # `Path.glob` would raise if a worker, also of another test, deleted a directory meanwhile.
-    pattern = Path(tempfile.gettempdir(), "fleet-tmp-*/workspaces-*/*/workspace/starts")
+    pattern = Path(os.environ[CLUSTERS_VARIABLE], "*/data/_apps/*/tmp/*/workspaces-*/*/workspace/starts")
     for path in map(Path, glob.glob(str(pattern), include_hidden=True)):
         with suppress(OSError):
             if path.read_text().split()[-1:] == [run]:

@@ -232,7 +232,7 @@ async def test_confinement_covers_the_server_and_replaced_files(site: Site, kind
         pytest.skip("needs Landlock and mount namespaces")
     if kind == "landlock":
         options = ("--hide", str(site.root / "secret"), "--confine", "landlock")
-        site.confinement = Confinement(options, temporary_prefix=str(site.root / "data/tmp"))
+        site.confinement = Confinement(options, temporary_root=str(site.root / "data/tmp"))
     async with site.running():
         first = await site.deploy()
         assert not first["reaches_parent"]

@@ -18,7 +18,7 @@ from worker_agent.common.process.bytecode import BYTECODE_VARIABLE
 from worker_agent.common.process.confinement import policy
 from worker_agent.common.process.restrictions import kernel
 from worker_agent.common.process.restrictions.paths import is_within, outermost, without_covered, without_nested
-from worker_agent.common.process.temporary import reset_prefix
+from worker_agent.common.process.temporary import reset_root
 
 UNCONFINED = "handlers and cron jobs can read and change the worker's keys, data, configuration, memory and environment"
 MOUNTS = ("--confine", "mounts")
@@ -34,8 +34,8 @@ class Confinement:
     """The (name, value) pairs to add to a child process's environment."""
     gaps: tuple[str, ...] = ()
     """One message for each protection that is not enforced on this worker, with the reason."""
-    temporary_prefix: str = ""
-    """The path prefix of each handler process's temporary directory."""
+    temporary_root: str = ""
+    """The real path of the directory that holds each handler process's temporary directory."""
     secrets: tuple[str, ...] = ()
     """The paths that sandboxes hide, even if the processes here are not confined."""
 
@@ -88,8 +88,7 @@ def plan_confinement(config: ClusterConfig, settings: WorkerSettings, source: Pa
     secrets = [*private, *filter(None, [config.llm.api_key_file])]
 
     def plan(options: Sequence[str], variables: dict[str, str], gaps: Sequence[str]) -> Confinement:
-        prefix = reset_prefix(variables.get("TMPDIR") or tempfile.gettempdir(), str(own))
-        return Confinement(tuple(options), tuple(variables.items()), tuple(gaps), prefix, tuple(secrets))
+        return Confinement(tuple(options), tuple(variables.items()), tuple(gaps), reset_root(own), tuple(secrets))
 
     if not settings.confine:
         return plan([], {}, [f"{UNCONFINED}, because worker.confine is false"])
@@ -117,7 +116,7 @@ def plan_confinement(config: ClusterConfig, settings: WorkerSettings, source: Pa
     gaps = find_gaps(kernel.landlock_abi(), mount_problem)
     if not mount_problem:
         return plan(with_mounts, variables, gaps)
-    # Landlock denies new files in a directory above a protected path.
+    # Landlock denies new files in a directory above a protected path, so cron jobs may need another TMPDIR.
     protected = outermost(hidden + read_only)
     for directory in (tempfile.gettempdir(), "/var/tmp", str(own)):
         if os.access(directory, os.W_OK) and not any(

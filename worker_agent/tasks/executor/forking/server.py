@@ -197,7 +197,7 @@ class ForkServer:
         temporary = ""
         try:
             with theirs:
-                temporary = await in_thread(create_directory, launch.confinement.temporary_prefix)
+                temporary = await in_thread(create_directory, launch.confinement.temporary_root)
                 self._watchdog.begin(self.id, temporary)
                 self._confinement = await in_thread(
                     InheritedConfinement, launch.confinement, launch.app, launch.directory

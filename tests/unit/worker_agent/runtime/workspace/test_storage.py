@@ -371,6 +371,36 @@ async def test_copies_are_reused_within_a_budget() -> None:
     assert world.on_disk() == []
 
 
+async def test_copies_stay_within_the_share_of_their_process() -> None:
+    """The share falls when another process begins to keep copies."""
+    world = World(replace(SETTINGS, cache_bytes_max=2 * FILE_COST_BYTES + 100))
+    async with world.tester:
+        for user in ("ann", "bob"):
+            await world.inside(lambda path, user=user: add_line(path / user, "x"), user)  # type: ignore[misc]
+        assert await world.tester._runner.trim_copies(0.5)
+        await world.tester._runner.forget("ann")  # This only waits for the eviction.
+        assert world.on_disk() == ["bob"]
+
+
+@pytest.mark.parametrize("is_exposed", [False, True])
+async def test_a_copy_that_vanishes_in_use_is_not_stored_as_a_deletion(world: World, is_exposed: bool) -> None:
+    await world.inside(lambda path: add_line(path / "notes", "kept"))
+
+    async def body(ctx: Context) -> None:
+        async with ctx.workspace_path() if is_exposed else ctx.workspace():
+            shutil.rmtree(world.directory)
+
+    with pytest.raises(OSError, match="was deleted while it was in use"):
+        await world.run(body)
+    assert await world.texts() == {"notes": "kept\n"}
+
+
+async def test_a_copy_that_vanishes_between_tasks_is_restored(world: World) -> None:
+    await world.inside(lambda path: add_line(path / "notes", "kept"))
+    shutil.rmtree(world.directory)
+    assert await world.texts() == {"notes": "kept\n"}
+
+
 async def test_a_plain_handler_commits_or_discards_its_changes(world: World) -> None:
     assert await world.tester.run("plain", {"line": "one"}, user="ann") == "one\n"
     with pytest.raises(RuntimeError):
