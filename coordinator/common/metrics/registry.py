@@ -76,7 +76,7 @@ METRICS: dict[str, Metric] = {
         ("cpu_percent", "%", "mean", "CPU time of a worker and its child processes, relative to its cgroup or host."),
         ("cpu_cores", "", "mean", "Cores that a worker may use, given its cgroup quota and CPU affinity."),
         ("cpu_cores_used", "", "sum", "Cores used by workers and their child processes."),
-        ("memory_percent", "%", "mean", "memory_bytes relative to the cgroup limit, or to the host's memory."),
+        ("memory_percent", "%", "mean", "memory_bytes relative to the machine's limit, or the app's to its own."),
         ("memory_bytes", "bytes", "sum", "Resident memory of workers and their child processes."),
         ("context_switches", "/s", "mean", "Context switches on the host."),
         ("host_cpu_percent", "%", "mean", "CPU utilization of the host."),

@@ -16,7 +16,7 @@ import psutil
 
 from coordinator.common.runtime.cgroups import read_cgroup_limits, read_text, usable_cores
 from worker_agent.common.process import tree
-from worker_agent.common.process.cgroup_limits import own_share
+from worker_agent.common.process.cgroup_limits import own_share, read_app_memory_bytes
 
 UNAVAILABLE = (OSError, RuntimeError, AttributeError, ValueError, LookupError, psutil.Error)
 PACKETS_MIN = 100
@@ -70,11 +70,14 @@ class ResourceSampler:
         limits = read_cgroup_limits(self._root)
         cores = usable_cores(own_share(limits))
         cores_used, memory_bytes = self._process_tree()
+        limit_bytes = min(limits.memory_bytes, memory.total)
+        # Handlers and sandboxes are killed at their own limit, so the worker is full by then.
+        app_percent = 100 * self._descendants_bytes / read_app_memory_bytes(self._root)
         yield "cpu_cores", cores
         yield "cpu_cores_used", cores_used
         yield "cpu_percent", _percent(cores_used, usable_cores(limits))
         yield "memory_bytes", memory_bytes
-        yield "memory_percent", _percent(memory_bytes, min(limits.memory_bytes, memory.total))
+        yield "memory_percent", min(100, max(100 * memory_bytes / limit_bytes, app_percent))
         yield "host_memory_percent", memory.percent
         yield "load_avg", psutil.getloadavg()[0] * cores / (os.cpu_count() or 1)
 

@@ -174,7 +174,8 @@ class Sandbox:
         if usage.kills > charged.kills:
             option = f"the memory_mb of {self._resident}" if self._resident else "sandbox.memory_bytes_max"
             limits = f"{option} = {self._memory_bytes_max} bytes, or {TASKS_MAX} processes and threads"
-            self._account.log(f"[a program was killed, because this user's programs exceeded {limits}]")
+            or_machine = ", or the machine's memory ran out" if self._cgroups else ""
+            self._account.log(f"[a program was killed, because this user's programs exceeded {limits}{or_machine}]")
         # Without a cgroup, a total can fall when a process exits.
         cpu_s = max(0, usage.cpu_s - charged.cpu_s)
         disk_mb = max(0, usage.disk_mb - charged.disk_mb)

@@ -10,7 +10,7 @@ from coordinator.common.config.sdk import SandboxSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.threads import in_thread
 from worker_agent.common.sandbox.bubblewrap import Bubblewrap
-from worker_agent.common.sandbox.cgroups import Cgroups
+from worker_agent.common.sandbox.cgroups import AppGroup, Cgroups
 from worker_agent.common.sandbox.host import Payer, Sandbox
 from worker_agent.common.sandbox.probe import find_problem
 
@@ -48,13 +48,14 @@ class Sandboxes:
         """Why no sandbox can run. None until the probe has ended."""
         self._probing = asyncio.Lock()
 
-    def adopt_cgroup(self, worker: str) -> None:
-        """Use the worker's cgroup if it is delegated. See `Cgroups`. Blocks."""
-        if self._settings.enabled and sys.platform == "linux":
+    def adopt_cgroup(self, worker: str, *, app_bytes_max: int) -> AppGroup | None:
+        """Use the worker's cgroup if it is delegated, and return the group for its app. See `Cgroups`. Blocks."""
+        if sys.platform == "linux":
             try:
-                self._cgroups = Cgroups(worker, self._settings.memory_bytes_max)
+                self._cgroups = Cgroups(worker, app_bytes_max=app_bytes_max)
             except OSError as error:
                 self._cgroup_problem = error.strerror or str(error)
+        return self._cgroups.app if self._cgroups else None
 
     @property
     def gap(self) -> str:

@@ -95,7 +95,7 @@ class Capacity:
         fraction of the container's memory, because a tenth of a large host may be plenty.
 
         Args:
-            own_bytes: The memory that the worker and all its processes use.
+            own_bytes: The memory that the app's processes use, plus the worker's own or its reserve.
             host_available_bytes: The memory available on the host.
             process_bytes: The size of the largest shared handler process.
         """

@@ -12,9 +12,13 @@ from worker_agent.tasks.load.utilization import AppLoad, compute_own_use, comput
 
 
 class UtilizationMeter:
-    """Measures the utilization of this worker, relative to its limits `cores` and `memory_bytes`."""
+    """Measures the utilization of this worker, relative to its limits `cores` and `memory_bytes`.
 
-    def __init__(self, *, cores: float, memory_bytes: float) -> None:
+    `app_bytes` is the part of that memory which its handlers and sandboxes may use.
+    """
+
+    def __init__(self, *, cores: float, memory_bytes: float, app_bytes: float) -> None:
+        self._app_bytes = app_bytes
         self._cores = cores
         self._memory_bytes = memory_bytes
         self._process = psutil.Process()
@@ -24,11 +28,11 @@ class UtilizationMeter:
         """Return the recent utilization. `used_bytes` is the memory of the worker and all its processes."""
         self._loop.observe(read_loop_times(self._process), time.monotonic())
         host = psutil.virtual_memory()
+        limit_bytes = min(self._memory_bytes, host.total, self._process.memory_info().rss + self._app_bytes)
         # What other programs on the host have taken is not the worker's to use.
-        usable_bytes = min(self._memory_bytes, used_bytes + host.available)
+        usable_bytes = min(limit_bytes, used_bytes + host.available)
         memory_share = used_bytes / max(1, usable_bytes)
         utilization = compute_utilization(self._loop, app, cores=self._cores, memory_share=memory_share)
-        limit_bytes = min(self._memory_bytes, host.total)
         own = compute_own_use(self._loop, app, cores=self._cores, memory_share=used_bytes / max(1, limit_bytes))
         utilization.own.CopyFrom(own)
         return utilization

@@ -11,7 +11,7 @@ from coordinator.common.runtime.cgroups import usable_cores
 from coordinator.common.runtime.ticks import Activity, next_tick
 from worker_agent.cluster.telemetry.reporter import MetricsReporter
 from worker_agent.cluster.telemetry.system import compute_metrics, read_counters
-from worker_agent.common.process.cgroup_limits import read_limits
+from worker_agent.common.process.cgroup_limits import machine_share, read_app_memory_bytes, read_limits
 from worker_agent.tasks.load.meter import UtilizationMeter
 from worker_agent.tasks.load.utilization import AppLoad
 
@@ -37,7 +37,8 @@ class LoadSampler:
         process = psutil.Process()
         before = read_counters(process)
         limits = read_limits()
-        meter = UtilizationMeter(cores=usable_cores(limits), memory_bytes=limits.memory_bytes)
+        app_bytes = machine_share() * read_app_memory_bytes()
+        meter = UtilizationMeter(cores=usable_cores(limits), memory_bytes=limits.memory_bytes, app_bytes=app_bytes)
         await next_tick(heartbeat_s)
         while True:
             after = read_counters(process)

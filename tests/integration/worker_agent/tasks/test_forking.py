@@ -146,7 +146,7 @@ async def test_processes_and_versions_share_their_libraries_and_nothing_else(sit
 
         os.kill(second["pid"], signal.SIGKILL)
         await process.ended
-        assert process.exit_reason.endswith("ended by SIGKILL")
+        assert "ended by SIGKILL" in process.exit_reason
         await eventually("it is reaped", lambda: not psutil.pid_exists(second["pid"]))
 
         site.save("project/mine.py", f"{APP}os._exit(7)")

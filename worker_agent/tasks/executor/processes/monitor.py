@@ -87,7 +87,9 @@ class ProcessMonitor:
         self._initial_bytes = self._initial_bytes or used_bytes
         room_bytes = self._bytes_max - self._initial_bytes
         if used_bytes > self._bytes_max:
-            self._kill(f"it used {used_bytes} bytes, over worker.handler_memory_bytes_max = {self._bytes_max}")
+            self._kill(
+                f"it used {used_bytes} bytes of memory, over worker.handler_memory_bytes_max = {self._bytes_max}"
+            )
             return
         if used_bytes - self._initial_bytes > RETIRE_MEMORY_SHARE * room_bytes:
             self._retire(f"it uses {used_bytes} bytes, close to worker.handler_memory_bytes_max")

@@ -54,7 +54,8 @@ def test_percentages_are_relative_to_cgroup_limits(tmp_path: Path, groups: str, 
     assert "cpu_percent" not in sampler.sample(0)
     values = sampler.sample(100)
     assert values["cpu_percent"] == pytest.approx(200 * values["cpu_cores_used"])
-    assert values["memory_percent"] == pytest.approx(min(100, 100 * values["memory_bytes"] / LIMIT_BYTES))
+    of_limit_percent = min(100, 100 * values["memory_bytes"] / LIMIT_BYTES)
+    assert of_limit_percent <= values["memory_percent"] <= 1.5 * of_limit_percent  # Children cannot use the reserve.
     assert all(METRICS[name].source == "system" for name in values)
 
 

@@ -48,14 +48,14 @@ def test_memory_is_a_share_of_what_the_worker_could_get(
 ) -> None:
     """Other programs may have left it less than its 4 GiB."""
     monkeypatch.setattr(psutil, "virtual_memory", lambda: Mock(available=available_gib * GIB, total=128 * GIB))
-    meter = UtilizationMeter(cores=1, memory_bytes=4 * GIB)
+    meter = UtilizationMeter(cores=1, memory_bytes=4 * GIB, app_bytes=4 * GIB)
     assert meter.measure(AppLoad(), used_bytes=used_gib * GIB).memory_percent == percent
 
 
 def test_own_memory_is_a_share_of_the_host_without_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """What other programs have taken does not count."""
     monkeypatch.setattr(psutil, "virtual_memory", lambda: Mock(available=GIB, total=4 * GIB))
-    meter = UtilizationMeter(cores=1, memory_bytes=float("inf"))
+    meter = UtilizationMeter(cores=1, memory_bytes=float("inf"), app_bytes=float("inf"))
     assert meter.measure(AppLoad(), used_bytes=GIB).own.memory_percent == 25
 
 
