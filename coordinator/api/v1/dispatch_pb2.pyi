@@ -375,12 +375,15 @@ class AttemptMessage(_message.Message):
     REPORT_FIELD_NUMBER: _builtins.int
     IS_DECLINED_FIELD_NUMBER: _builtins.int
     IS_UNKNOWN_FIELD_NUMBER: _builtins.int
+    WAS_ACCEPTED_FIELD_NUMBER: _builtins.int
     attempt_id: _builtins.int
     """The attempt's id."""
     is_declined: _builtins.bool
     """The instance has no slot for the assignment."""
     is_unknown: _builtins.bool
     """The instance does not hold the attempt that was reclaimed."""
+    was_accepted: _builtins.bool
+    """Set with `is_unknown` if the instance had accepted the attempt, so that its handler may have run."""
     @_builtins.property
     def write(self) -> Global___AttemptWrite:
         """Something to store."""
@@ -402,10 +405,11 @@ class AttemptMessage(_message.Message):
         report: Global___AttemptReport | None = ...,
         is_declined: _builtins.bool = ...,
         is_unknown: _builtins.bool = ...,
+        was_accepted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["is_declined", b"is_declined", "is_unknown", b"is_unknown", "kind", b"kind", "report", b"report", "request", b"request", "write", b"write"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_id", b"attempt_id", "is_declined", b"is_declined", "is_unknown", b"is_unknown", "kind", b"kind", "report", b"report", "request", b"request", "write", b"write"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt_id", b"attempt_id", "is_declined", b"is_declined", "is_unknown", b"is_unknown", "kind", b"kind", "report", b"report", "request", b"request", "was_accepted", b"was_accepted", "write", b"write"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["write", "request", "report", "is_declined", "is_unknown"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015

@@ -184,7 +184,7 @@ def end_attempt(
     elif task.has_deadline and result.is_child_late:
         finish(row, EXPIRED, now_ms, error=f"a child could not finish before the deadline: {attempt.error}")
     elif _is_final(result) or task.failures >= task.attempts_max:
-        finish(row, FAILED, now_ms, error=attempt.error)
+        finish(row, FAILED, now_ms, error=_explain_failure(task))
         task.error_code = result.error_code[:ERROR_CODE_CHARS_MAX]
     elif task.outage_unix_ms:
         _wait_out_outage(row, now_ms, asked_s=max(0, result.retry_after_s), settings=settings, rng=rng)
@@ -216,6 +216,17 @@ def _succeed(row: TaskRow, result: AttemptResult, now_ms: int) -> None:
     task.awaited_resident = ""
     has_next_stage = task.pipeline.stage + 1 < len(task.pipeline.definition.stages)
     finish(row, FORWARDED if has_next_stage else SUCCEEDED, now_ms)
+
+
+def _explain_failure(task: Task) -> str:
+    """Return the error of a task whose last attempt has ended."""
+    attempt = task.attempts[-1]
+    if attempt.outcome != task_pb2.ATTEMPT_OUTCOME_LOST:
+        return attempt.error
+    return (
+        f"{attempt.error}; {task.losses} attempts were lost, so the task may be taking its workers down,"
+        " most likely by using up their memory"
+    )
 
 
 def _is_final(result: AttemptResult) -> bool:

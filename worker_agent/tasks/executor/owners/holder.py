@@ -17,7 +17,7 @@ list the strays, so that their current owners can reclaim or revoke them.
 from __future__ import annotations
 
 import math
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from random import Random
@@ -48,6 +48,8 @@ from worker_agent.tasks.executor.owners.slots import EXTRA_P0_SLOTS, Slots
 
 CHECK_S = 0.25
 """The interval between calls of `Holder.check`, which expires leases and sends heartbeats and load updates."""
+REVOKED_IDS_KEPT = 10_000
+"""How many revoked attempts are remembered. That is many times what an instance runs at once."""
 
 
 class Listener(Protocol):
@@ -166,6 +168,8 @@ class Holder:
         self._lease_s = lease_s
         self._suspect_s = min(suspect_s, lease_s)
         self._start = start
+        self._revoked_ids: OrderedDict[int, None] = OrderedDict()
+        """The latest attempts that ended here without a result. An owner that has stalled may still reclaim them."""
         self._has_changed_loads = False
         """Whether some dispatcher may not know the current loads."""
         self._denied_s = -math.inf
@@ -358,7 +362,9 @@ class Holder:
                     self._on_assignment(stream, message, heard_s=frame.heard_s, now_s=now_s)
                 elif kind == "reclaim":
                     self._denied_s = now_s
-                    _send(stream, AttemptMessage(attempt_id=message.attempt_id, is_unknown=True))
+                    denial = AttemptMessage(attempt_id=message.attempt_id, is_unknown=True)
+                    denial.was_accepted = message.attempt_id in self._revoked_ids
+                    _send(stream, denial)
             # A new owner sends these two on a stream to which the attempt is not bound.
             elif kind == "revocation":
                 self._revoke(held, message.revocation)
@@ -426,7 +432,7 @@ class Holder:
         if stored_writes < acked_writes:
             # The owner lacks writes that cannot be sent again. Either its shard was recovered from an older copy, and
             # it must end the attempt, or it has been replaced, and can change nothing.
-            _send(stream, AttemptMessage(attempt_id=held.id, is_unknown=True))
+            _send(stream, AttemptMessage(attempt_id=held.id, is_unknown=True, was_accepted=True))
             return
         self._on_ack(held, stored_writes)
         if not held.is_current:  # The owner already has its result.
@@ -468,6 +474,9 @@ class Holder:
     def _revoke(self, held: Held, reason: str) -> None:
         listener = held.listener
         self._forget(held)
+        self._revoked_ids[held.id] = None
+        if len(self._revoked_ids) > REVOKED_IDS_KEPT:
+            self._revoked_ids.popitem(last=False)
         listener.on_revoked(reason)
 
     def _forget(self, held: Held) -> None:

@@ -41,13 +41,14 @@ class Receiver:
             case "is_declined" if not attempt.received_write:  # One that has written cannot be undone.
                 self._leases.withdraw(attempt)
             case "is_unknown":
-                self._on_unknown(attempt)
+                self._on_unknown(attempt, was_accepted=message.was_accepted)
 
-    def _on_unknown(self, attempt: OwnerAttempt) -> None:
-        """End an attempt that its instance does not know. It counts as lost only if it is known to have started."""
+    def _on_unknown(self, attempt: OwnerAttempt, *, was_accepted: bool) -> None:
+        """End an attempt that its instance does not hold. It counts as lost, unless its assignment never arrived."""
         task = attempt.task
         has_reported_start = task.started_unix_ms >= task.attempts[-1].started_unix_ms
-        if attempt.received_write or has_reported_start:
+        # An instance of version 0.1.0 does not say whether it had accepted the attempt.
+        if was_accepted or attempt.received_write or has_reported_start:
             self._leases.lose(attempt, "no longer holds it")
         else:
             reason = f"instance {attempt.instance.id} did not receive the assignment"

@@ -103,6 +103,7 @@ def test_an_assignment_that_never_arrived_uses_no_attempt(fleet: Fleet) -> None:
     task = fleet.submit(attempts_max=1)
     instance.is_frozen = False
     fleet.failover()
+    assert fleet.task(task).losses == 0
     assert fleet.finish() == task
 
 

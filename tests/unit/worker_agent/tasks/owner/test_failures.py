@@ -89,6 +89,31 @@ def test_only_repeated_losses_without_progress_use_an_attempt(fleet: Fleet) -> N
     assert fleet.states(task) == "failed"
 
 
+def test_a_task_that_keeps_killing_its_worker_is_a_dead_letter_that_names_memory(fleet: Fleet) -> None:
+    fleet.attach()
+    task = fleet.submit(attempts_max=3)
+    for _ in range(6):
+        assert fleet.states(task) == "running"
+        lose(fleet)
+    assert (fleet.states(task), fleet.task(task).failures) == ("failed", 3)
+    assert "memory" in fleet.task(task).error
+
+
+def test_a_task_that_keeps_stalling_its_machine_is_a_dead_letter(fleet: Fleet) -> None:
+    """Its owner is on that machine too. So the instance gives up first, and the next owner has no record of a start."""
+    instance = fleet.attach()
+    task = fleet.submit(attempts_max=3)
+    for _ in range(6):
+        assert fleet.states(task) == "running"
+        instance.is_frozen = True
+        fleet.clock.advance(fleet.settings.lease_s + 1)
+        instance.holder.check()
+        instance.is_frozen = False
+        fleet.failover()
+    assert (fleet.states(task), fleet.task(task).failures) == ("failed", 3)
+    assert "memory" in fleet.task(task).error
+
+
 @pytest.mark.parametrize(("is_idle", "crashes"), [(True, 4), (False, 1)])
 def test_a_crash_of_a_waiter_is_a_loss(fleet: Fleet, is_idle: bool, crashes: int) -> None:
     """Another task of its process is the likelier cause."""
