@@ -28,7 +28,8 @@ GRPC_VERSION: str
 
 class StateServiceStub:
     """Served by every worker for the shards that it is primary of. Other requests are forwarded, or rejected with
-    ErrorDetail.primary_address. Operations are linearizable per user, except for `stale` reads.
+    ErrorDetail.primary_address. Operations are linearizable per user, except for `stale` reads. A worker
+    whose whole machine was paused, with its clock, can also answer reads with old data until its lease ends.
     """
 
     @_typing.overload
@@ -59,7 +60,8 @@ class StateServiceStub:
 @_typing.type_check_only
 class StateServiceAsyncStub(StateServiceStub):
     """Served by every worker for the shards that it is primary of. Other requests are forwarded, or rejected with
-    ErrorDetail.primary_address. Operations are linearizable per user, except for `stale` reads.
+    ErrorDetail.primary_address. Operations are linearizable per user, except for `stale` reads. A worker
+    whose whole machine was paused, with its clock, can also answer reads with old data until its lease ends.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -86,7 +88,8 @@ class StateServiceAsyncStub(StateServiceStub):
 
 class StateServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by every worker for the shards that it is primary of. Other requests are forwarded, or rejected with
-    ErrorDetail.primary_address. Operations are linearizable per user, except for `stale` reads.
+    ErrorDetail.primary_address. Operations are linearizable per user, except for `stale` reads. A worker
+    whose whole machine was paused, with its clock, can also answer reads with old data until its lease ends.
     """
 
     @_abc_1.abstractmethod
