@@ -1,5 +1,6 @@
 """Resident programs on the stateless instances w3 and w4, which each have room for two."""
 
+import shutil
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -160,6 +161,14 @@ def test_a_program_is_cut_off_while_only_its_worker_is_frozen(
 ) -> None:
     first = beacon.start(client, user, say="one")
     beacon.assert_fenced(client, user, first, frozen(cluster.process(first["holder"]).process_id or 0))
+
+
+def test_a_vanished_directory_is_not_stored_as_a_deletion(client: ClusterClient, user: str) -> None:
+    first = tell(client, user, say="one")
+    directory = wait_until(lambda: directory_of(first["run"]), "its directory")
+    shutil.rmtree(directory.parent)
+    assert tell(client, user)["messages"] == ["one"]
+    assert tell(client, user, say="two")["messages"] == ["one", "two"]
 
 
 def test_a_crash_of_the_handler_process_loses_no_message(
