@@ -298,7 +298,12 @@ class Program:
     async def checkpoint(self) -> Checkpoint:
         """Upload the program's files, and return what stores them. Hold the lock until that is durable."""
         self._files.copy.tree.doubt_recent()
-        root = await self._files.snapshot()
+        try:
+            root = await self._files.snapshot()
+        except OSError:
+            if self._is_killed:  # The run has ended, and deleted its directory.
+                raise TaskCancelled("the resident has ended") from None
+            raise
         if self._is_killed:  # Its directory may have been half deleted.
             raise ResidentError(f"resident {self._resident.name} ended before its files were stored")
         self._files.base = self._files.last

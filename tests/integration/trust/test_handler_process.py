@@ -125,7 +125,8 @@ def test_may_not_reach_the_memory_or_environment_of_a_daemon(cluster: LocalClust
         statements += [f"os.listdir('/proc/{pid}/cwd')", f"os.kill({pid}, 0)"]
         checks += [f"assert ctypes.CDLL(None).ptrace(0x4206, {pid}, 0, 0) == -1"]  # PTRACE_SEIZE
     checks += ["assert 'CapPrm:\\t0000000000000000' in subprocess.getoutput('cat /proc/self/status')"]
-    checks += ["assert not [fd for fd in Path('/proc/self/fd').iterdir() if '/cluster/' in os.path.realpath(fd)]"]
+    open_paths = "map(os.path.realpath, Path('/proc/self/fd').iterdir())"
+    checks += [f"assert not [path for path in {open_paths} if '/cluster/' in path and '/_apps/w1/' not in path]"]
     assert not unexpected(run(cluster, statements), DENIED)
     assert not unexpected(run(cluster, checks), {"ok"})
 

@@ -110,6 +110,7 @@ class Sandbox:
         """Whether the programs are currently paused, by `freeze` or by throttling."""
         self._charged = _Usage()
         self._disk_problem = ""
+        self._has_lost_workspace = False
 
     async def start(self, workspace: str, parent: str, bytes_max: int, files_max: int) -> None:
         """Start the sandbox on the directory `workspace`, which must be beneath the real path `parent`.
@@ -151,7 +152,7 @@ class Sandbox:
     async def _watch(self) -> None:
         interval_s = SAMPLE_INTERVAL_S
         try:
-            while not self._disk_problem:
+            while not self._disk_problem and not self._has_lost_workspace:
                 await asyncio.sleep(interval_s)
                 usage = await self._in_thread(self._sample)
                 earlier_cpu_s = self._charged.cpu_s
@@ -261,6 +262,8 @@ class Sandbox:
             io_bytes = int(1e6 * self._charged.disk_mb)
             if self._disk.is_exceeded(lambda: self._stopping is not None) or self._disk.is_filling_disk(io_bytes):
                 self._disk_problem = f"they wrote over {self._disk.bytes_max} bytes or {self._disk.files_max} files"
+        except FileNotFoundError:  # That is no fault of the programs. The handler finds out when it saves.
+            self._has_lost_workspace = True
         except OSError as error:
             self._disk_problem = f"its size cannot be measured: {error.strerror}"
         return self._measure()

@@ -78,18 +78,24 @@ def test_the_limit_of_the_cache_is_for_all_processes_together(cluster: LocalClus
 
 @pytest.mark.parametrize("deleted", ["_apps/w1/tmp", "_apps/w1"])
 def test_deleted_directories_lose_nothing_and_break_nothing(cluster: LocalCluster, deleted: str) -> None:
-    """They vanish while a program runs, which then ends as if all was well."""
+    """They vanish while a program runs. Its task is retried on a new copy."""
     client = cluster.client()
     user = unique_name("ann")
     shell(client, user, "echo kept > notes")
     mark = unique_name("running")
-    command = f"touch {mark}; for _ in $(seq 100); do test -e {mark} && sleep 0.05; done"
+    command = f"touch {mark}; for _ in $(seq 40); do test -e {mark} && sleep 0.05; done"
     running = client.tasks.submit("shell", {"command": command}, user=user)
     wait_until(lambda: copies_with(cluster, mark), "the program runs")
     shutil.rmtree(cluster.data_directory / deleted)
-    running.wait(WAIT_S)
-    assert shell(client, user, "cat notes") == "[0] kept"
+    state = running.wait(WAIT_S).state
+    # Without `_apps/w1`, a confined process can write nothing. This cluster's retries end before it is replaced.
+    assert state == "succeeded" or deleted == "_apps/w1"
     wait_until(lambda: client.tasks.submit("temporary_directory").wait(WAIT_S).state == "succeeded", "files work")
+    wait_until(
+        lambda: client.tasks.submit("shell", {"command": "true"}, user=user).wait(WAIT_S).state == "succeeded",
+        "the process is replaced",
+    )
+    assert shell(client, user, "cat notes") == "[0] kept"
 
 
 def test_copies_are_evicted_before_they_fill_the_disk(tmp_path: Path, bubblewrap: None) -> None:
