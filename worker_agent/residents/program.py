@@ -5,6 +5,9 @@ The run is an attempt of the resident's task, whose journal is never replayed. T
 Invariant: a checkpoint is taken only with the lock, and a turn keeps the lock until its result is durable. After a turn
 that has not got that far, the run ends without another checkpoint. Otherwise the program would remember a message that
 the cluster sends again.
+
+Invariant: the files are never opened by an older version of the program than the one that last wrote them, because
+programs migrate their data one way. That version is part of the checkpoint, where the program cannot change it.
 """
 
 from __future__ import annotations
@@ -63,6 +66,7 @@ REFUSAL_S_MAX = {EVICT: 600.0, LEAVE: 20.0}
 """How long a program may refuse to sleep when its memory is needed, and when its worker stops. It then sleeps anyway,
 and is woken again at once."""
 LEAVE_POLL_S = 1.0
+VERSION_PLACEHOLDER = "{version}"
 
 _log = logging.getLogger("task")
 
@@ -73,12 +77,18 @@ class Declaration:
 
     name: str
     command: Sequence[str]
+    version: str
     port: int
     ready: str
     idle_s: float
     start_timeout_s: float
     hosts: list[HostRule] | None
     hooks: dict[str, Callable[..., Awaitable[Any]]] = field(default_factory=dict)
+
+
+def newest(*versions: str) -> str:
+    """Return the newest of some versions of a program. "" is older than any other."""
+    return max(versions, key=lambda version: [int(number) for number in version.split(".") if number])
 
 
 class Running:
@@ -97,8 +107,10 @@ class Running:
 class ResidentSetup:
     """What the `configure` hook of a resident gets."""
 
-    def __init__(self, ctx: Context, workspace: Workspace, model: Proxy | ConfigError) -> None:
+    def __init__(self, ctx: Context, workspace: Workspace, model: Proxy | ConfigError, version: str) -> None:
         self.user = ctx.user
+        self.version = version
+        """The version that is about to start: the app's, or a newer one that has written this user's files."""
         self.state = ctx.state
         """The user's state, for reading."""
         self.workspace = workspace
@@ -153,6 +165,7 @@ class Program:
         async with AsyncExitStack() as stack:
             files = borrow(self._runtime, self._resources, ctx.user, root, hosts=resident.hosts, is_kept=False)
             self._files = await stack.enter_async_context(files)
+            self._files.program_version = newest(resident.version, self._files.base.program_version)
             stack.push_async_callback(self._files.programs.close)
             self._files.programs.gate = LeaseGate(self._runtime)
             self.http = await stack.enter_async_context(http_client(self._files.programs, resident.port))
@@ -170,6 +183,23 @@ class Program:
                 raise Released(f"{cause}, so the program starts again from its last checkpoint")
             raise ResidentError(self._crash + await self._log.tail())
 
+    @property
+    def _version(self) -> str:
+        """The version to run. An app that names none runs its command as it is."""
+        return self._files.program_version if self._resident.version else ""
+
+    def _with_version(self, command: Sequence[str]) -> list[str]:
+        if not self._version:
+            return list(command)
+        return [each.replace(VERSION_PLACEHOLDER, self._version) for each in command]
+
+    def _describe(self) -> str:
+        """Name the program in an error."""
+        program = self._with_version(self._resident.command)[0]
+        if self._version == self._resident.version:
+            return program
+        return f"{program} (version {self._version} has written this user's files, so every worker needs it)"
+
     async def _watch(self, child: Child) -> None:
         """Return when the program has ended, and note why unless this run has killed it."""
         try:
@@ -177,7 +207,7 @@ class Program:
         except SandboxEnded:
             ending = "was killed with its sandbox, as for filling its directory"
         if not self._is_killed:
-            self._crash = f"{self._resident.command[0]} {ending}"
+            self._crash = f"{self._describe()} {ending}"
 
     async def _kill(self) -> None:
         self._is_stopping = self._is_killed = True
@@ -203,9 +233,9 @@ class Program:
         except ConfigError as error:
             _log.info("the program gets no model: %s", model := error)
         if configure := self._resident.hooks.get("configure"):
-            added = await configure(ResidentSetup(self._ctx, workspace, model or proxy)) or {}
+            added = await configure(ResidentSetup(self._ctx, workspace, model or proxy, self._version)) or {}
             environment |= {name: str(value) for name, value in added.items() if value is not None}
-        return await self._files.programs.start(self._resident.command, environment, ".")
+        return await self._files.programs.start(self._with_version(self._resident.command), environment, ".")
 
     async def _serve(self) -> int:
         """Wait until the program is ready, and then checkpoint it periodically until it sleeps."""
@@ -257,7 +287,7 @@ class Program:
                         _log.info("not ready yet: %s for %s", problem, target)
                     await asyncio.sleep(min(max((now_s - started_s) / 100, READY_POLL_S_MIN), READY_POLL_S_MAX))
         raise ResidentError(
-            f"{resident.command[0]} was not ready after {resident.start_timeout_s:g} s ({problem} for {target}); "
+            f"{self._describe()} was not ready after {resident.start_timeout_s:g} s ({problem} for {target}); "
             f"check `port` and `ready`, or raise start_timeout_s{await self._log.tail()}"
         )
 

@@ -357,6 +357,7 @@ class App:
         *,
         command: Sequence[str],
         port: int,
+        version: str = "",
         ready: str = "/",
         memory_mb: int = 1024,
         idle_s: float = 1800,
@@ -372,6 +373,8 @@ class App:
             name: Its name, which no task may have.
             command: The program and its arguments.
             port: Where it listens, on 127.0.0.1 in its sandbox.
+            version: The program's version, such as "2.10.1", which replaces `{version}` in `command`. A user whose
+                files a newer version has written stays on that one, so install the versions side by side.
             ready: A path at which a GET request succeeds once the program can take a turn.
             memory_mb: Its memory limit in MiB, all of which is reserved while it is awake.
             idle_s: How long after its start or last turn it is put to sleep.
@@ -388,17 +391,36 @@ class App:
             ```
         """
         from worker_agent.residents.api import Resident
-        from worker_agent.residents.program import Declaration
+        from worker_agent.residents.program import VERSION_PLACEHOLDER, Declaration
         from worker_agent.runtime.workspace.blocks import parse_hosts
+        from worker_agent.runtime.workspace.manifest import PROGRAM_VERSION
 
         if isinstance(command, str) or not command or not ready.startswith("/"):
             raise ValueError(f'resident {name!r}: command must be a list, and ready a path such as "/health"')
+        arguments = list(map(str, command))
+        if version and not (isinstance(version, str) and PROGRAM_VERSION.fullmatch(version)):
+            raise ValueError(f'resident {name!r} has version {version!r}; use numbers with dots, such as "2.10.1"')
+        if version and not any(VERSION_PLACEHOLDER in each for each in arguments):
+            raise ValueError(
+                f"resident {name!r} has a version, but its command {arguments[0]!r} always runs the same one; "
+                'use a path such as "/opt/notes/{version}/bin/notes"'
+            )
         _check_range("port", port, 1, 65_535)
         _check_range("memory_mb", memory_mb, 32, 1 << 24)
         _check_range("idle_s", idle_s, 1.0, 366 * DAY_S)
         _check_range("start_timeout_s", start_timeout_s, 1.0, DAY_S)
         rules = None if hosts is None else parse_hosts(hosts)
-        resident = Resident(Declaration(name, list(map(str, command)), port, ready, idle_s, start_timeout_s, rules))
+        declaration = Declaration(
+            name=name,
+            command=arguments,
+            version=version,
+            port=port,
+            ready=ready,
+            idle_s=idle_s,
+            start_timeout_s=start_timeout_s,
+            hosts=rules,
+        )
+        resident = Resident(declaration)
         self._add(resident._run, {"name": name, "pool": pool})
         self.handlers[name].definition.resident_memory_mb = memory_mb
         return resident

@@ -13,6 +13,7 @@ from __future__ import annotations
 import hashlib
 import json
 import posixpath
+import re
 import zlib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
@@ -31,6 +32,8 @@ SMALL_PACKS_MAX = 32
 PAGE_LINES_MIN = 16
 PAGE_LINES_MEAN = 128
 PAGE_LINES_MAX = 1024
+PROGRAM_VERSION = re.compile(r"[0-9]{1,20}(\.[0-9]{1,20}){0,9}")
+"""Numbers with dots, so that any two versions have an order, and each is safe in a path."""
 
 
 class FileEntry(NamedTuple):
@@ -52,6 +55,15 @@ class Place(NamedTuple):
     size_bytes: int
 
 
+class Root(NamedTuple):
+    """The content of a root blob."""
+
+    packs: dict[str, Reference]
+    pages: list[tuple[str, Place]]
+    """The hash and place of each page, in order."""
+    program_version: str
+
+
 @dataclass(frozen=True)
 class Manifest:
     """The file list and storage locations of one version of a workspace. The default is the empty workspace."""
@@ -64,6 +76,8 @@ class Manifest:
     """The pack, offset and size at which each chunk or page is stored, by its hash."""
     packs: dict[str, Reference] = field(default_factory=dict)
     pages: dict[str, bytes] = field(default_factory=dict)
+    program_version: str = ""
+    """The newest version of a resident's program that may have written these files, or "" if none was named."""
 
     @cached_property
     def size_bytes(self) -> int:
@@ -145,20 +159,26 @@ def encode_pages(entries: Mapping[str, FileEntry], places: Mapping[str, Place]) 
         yield _dump(page)
 
 
-def encode_root(packs: Mapping[str, Reference], pages: Iterable[tuple[str, Place]]) -> bytes:
+def encode_root(packs: Mapping[str, Reference], pages: Iterable[tuple[str, Place]], program_version: str = "") -> bytes:
     """Encode a version's root blob: JSON with the references of its packs, and the hashes and places of its pages."""
-    return _dump({"format": 1, "packs": {name: str(each) for name, each in packs.items()}, "pages": list(pages)})
+    root = {"format": 1, "packs": {name: str(each) for name, each in packs.items()}, "pages": list(pages)}
+    if program_version:
+        root["program_version"] = program_version
+    return _dump(root)
 
 
-def decode_root(data: bytes) -> tuple[dict[str, Reference], list[tuple[str, Place]]]:
-    """Decode a root blob into the packs' references by name, and each page's hash and place. Raises CorruptData."""
+def decode_root(data: bytes) -> Root:
+    """Decode a root blob. Raises CorruptData."""
     with _decoding():
         root = json.loads(data)
         _require(root["format"] == 1, "unknown format")
         references = {name: parse_reference(text) for name, text in root["packs"].items()}
         packs = {name: reference for name, reference in references.items() if reference}
         _require(all(each.size_bytes <= 2 * PACK_BYTES for each in packs.values()), "oversized pack")
-        return packs, [(str(name), _place(packs, place)) for name, place in root["pages"]]
+        pages = [(str(name), _place(packs, place)) for name, place in root["pages"]]
+        program_version = root.get("program_version", "")
+        _require(program_version == "" or bool(PROGRAM_VERSION.fullmatch(program_version)), "bad program version")
+        return Root(packs, pages, program_version)
 
 
 def decode_pages(

@@ -199,7 +199,9 @@ class Routing:
         if not allowed:
             return None
         if entry.is_resident:
-            return _roomiest(allowed, entry.memory_mb)
+            # The instance on which it has failed may lack its program, or the version that its files need.
+            untried = [offer for offer in allowed if offer.instance.id not in entry.failed_on]
+            return _roomiest(untried, entry.memory_mb) or _roomiest(allowed, entry.memory_mb)
         request = RouteRequest(
             key=entry.user or entry.id,
             priority=entry.priority - P0,
