@@ -2022,6 +2022,20 @@ class ListNodesResponse(Record, proto="cluster.ListNodesResponse"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ResidentSize(Record, proto="resident.ResidentSize"):
+    """The size of a resident's stored files, and the limits that applied when they were stored."""
+
+    bytes: int = 0
+    """Their total size, before compression."""
+    bytes_max: int = 0
+    """The option workspace.bytes_max."""
+    files: int = 0
+    """The number of files, directories and links."""
+    files_max: int = 0
+    """The option workspace.files_max."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class ResidentInfo(Record, proto="resident.ResidentInfo"):
     """One resident program of one user."""
 
@@ -2033,7 +2047,7 @@ class ResidentInfo(Record, proto="resident.ResidentInfo"):
     """"asleep", "waiting for memory", "starting", "idle", "busy", "stopping", "backing off" after a failure, or
     "held" because its user is suspended or over a quota."""
     reason: str = ""
-    """Why it waits or is held."""
+    """Why it waits or is held, or else that its files are near a limit."""
     error: str = ""
     """Why it last failed, unless it has worked since. It can quote the program's output, so the reader role gets
     none."""
@@ -2051,6 +2065,8 @@ class ResidentInfo(Record, proto="resident.ResidentInfo"):
     """Their cost in US dollars, without the calls whose price is unknown."""
     task_id: str = ""
     """The task of its current or last run, which has its log."""
+    size: ResidentSize = field(default_factory=ResidentSize._absent)
+    """The size of its last checkpoint. Absent before the first."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

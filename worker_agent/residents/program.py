@@ -29,11 +29,13 @@ from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.hosts import HostRule
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.features.blobs.reference import RESIDENT_PREFIX
+from coordinator.features.tasks.model import RESIDENT_FULL
 from worker_agent.common.protocol.requests import (
     EVICT,
     LEAVE,
     Append,
     Checkpoint,
+    CheckpointSize,
     DropSignals,
     Now,
     ReadSecret,
@@ -44,7 +46,15 @@ from worker_agent.common.protocol.requests import (
 )
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.common.sandbox.client import Child, SandboxEnded
-from worker_agent.errors import NeedsResident, Outage, Released, ResidentError, Throttled
+from worker_agent.errors import (
+    NeedsResident,
+    Outage,
+    Released,
+    ResidentError,
+    Throttled,
+    UserFacingError,
+    WorkspaceTooLarge,
+)
 from worker_agent.residents.connections import LeaseGate, ProgramLog, http_client
 from worker_agent.runtime.llm.proxy.server import Proxy
 from worker_agent.runtime.llm.proxy.upstream import QUOTA_WAIT_S
@@ -323,7 +333,11 @@ class Program:
         self._state, self._used_ms = state, await self._runtime.call(ReportResident(state))
 
     async def _save(self) -> None:
-        await self._runtime.call(Append([], checkpoint=await self.checkpoint()))
+        try:
+            checkpoint = await self.checkpoint()
+        except WorkspaceTooLarge as error:
+            raise UserFacingError(str(error), code=RESIDENT_FULL) from None
+        await self._runtime.call(Append([], checkpoint=checkpoint))
 
     async def checkpoint(self) -> Checkpoint:
         """Upload the program's files, and return what stores them. Hold the lock until that is durable."""
@@ -336,8 +350,13 @@ class Program:
             raise
         if self._is_killed:  # Its directory may have been half deleted.
             raise ResidentError(f"resident {self._resident.name} ended before its files were stored")
-        self._files.base = self._files.last
-        return Checkpoint(RESIDENT_PREFIX + self._resident.name, root, self._ctx.task_id, self._ctx.attempt)
+        stored = self._files.base = self._files.last
+        limits = self._resources.settings.workspace
+        size = CheckpointSize(
+            bytes=stored.size_bytes, bytes_max=limits.bytes_max, files=len(stored.entries), files_max=limits.files_max
+        )
+        key = RESIDENT_PREFIX + self._resident.name
+        return Checkpoint(key=key, root=root, task_id=self._ctx.task_id, attempt=self._ctx.attempt, size=size)
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:

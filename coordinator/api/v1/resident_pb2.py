@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!coordinator/api/v1/resident.proto\x12\x0e\x63oordinator.v1\"\xcf\x01\n\x0bResidentRow\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x14\n\x0cwake_unix_ms\x18\x02 \x01(\x03\x12\x13\n\x0bis_released\x18\x03 \x01(\x08\x12\x10\n\x08\x66\x61ilures\x18\x04 \x01(\r\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x15\n\ris_restarting\x18\x06 \x01(\x08\x12\x0e\n\x06tokens\x18\x07 \x01(\x01\x12\x10\n\x08\x63ost_usd\x18\x08 \x01(\x01\x12\x16\n\x0e\x66\x61iled_version\x18\t \x01(\t\x12\x12\n\ncounted_as\x18\n \x01(\t\"\xe4\x01\n\x0cResidentInfo\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05state\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x14\n\x0cwake_unix_ms\x18\x06 \x01(\x03\x12\x13\n\x0binstance_id\x18\x07 \x01(\t\x12\x14\n\x0cmemory_bytes\x18\x08 \x01(\x04\x12\x16\n\x0ereserved_bytes\x18\t \x01(\x04\x12\x0e\n\x06tokens\x18\n \x01(\x01\x12\x10\n\x08\x63ost_usd\x18\x0b \x01(\x01\x12\x0f\n\x07task_id\x18\x0c \x01(\t\"5\n\x0eResidentReport\x12\r\n\x05state\x18\x01 \x01(\t\x12\x14\n\x0cmemory_bytes\x18\x02 \x01(\x04\"1\n\rResidentLease\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\rb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!coordinator/api/v1/resident.proto\x12\x0e\x63oordinator.v1\"\xa5\x02\n\x0bResidentRow\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x14\n\x0cwake_unix_ms\x18\x02 \x01(\x03\x12\x13\n\x0bis_released\x18\x03 \x01(\x08\x12\x10\n\x08\x66\x61ilures\x18\x04 \x01(\r\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x15\n\ris_restarting\x18\x06 \x01(\x08\x12\x0e\n\x06tokens\x18\x07 \x01(\x01\x12\x10\n\x08\x63ost_usd\x18\x08 \x01(\x01\x12\x16\n\x0e\x66\x61iled_version\x18\t \x01(\t\x12\x12\n\ncounted_as\x18\n \x01(\t\x12*\n\x04size\x18\x0b \x01(\x0b\x32\x1c.coordinator.v1.ResidentSize\x12\x17\n\x0f\x63ounted_as_full\x18\x0c \x01(\t\x12\x0f\n\x07is_full\x18\r \x01(\x08\"R\n\x0cResidentSize\x12\r\n\x05\x62ytes\x18\x01 \x01(\x04\x12\x11\n\tbytes_max\x18\x02 \x01(\x04\x12\r\n\x05\x66iles\x18\x03 \x01(\r\x12\x11\n\tfiles_max\x18\x04 \x01(\r\"\x90\x02\n\x0cResidentInfo\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05state\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x14\n\x0cwake_unix_ms\x18\x06 \x01(\x03\x12\x13\n\x0binstance_id\x18\x07 \x01(\t\x12\x14\n\x0cmemory_bytes\x18\x08 \x01(\x04\x12\x16\n\x0ereserved_bytes\x18\t \x01(\x04\x12\x0e\n\x06tokens\x18\n \x01(\x01\x12\x10\n\x08\x63ost_usd\x18\x0b \x01(\x01\x12\x0f\n\x07task_id\x18\x0c \x01(\t\x12*\n\x04size\x18\r \x01(\x0b\x32\x1c.coordinator.v1.ResidentSize\"5\n\x0eResidentReport\x12\r\n\x05state\x18\x01 \x01(\t\x12\x14\n\x0cmemory_bytes\x18\x02 \x01(\x04\"]\n\rResidentLease\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12*\n\x04size\x18\x03 \x01(\x0b\x32\x1c.coordinator.v1.ResidentSizeb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,11 +32,13 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.resident
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_RESIDENTROW']._serialized_start=54
-  _globals['_RESIDENTROW']._serialized_end=261
-  _globals['_RESIDENTINFO']._serialized_start=264
-  _globals['_RESIDENTINFO']._serialized_end=492
-  _globals['_RESIDENTREPORT']._serialized_start=494
-  _globals['_RESIDENTREPORT']._serialized_end=547
-  _globals['_RESIDENTLEASE']._serialized_start=549
-  _globals['_RESIDENTLEASE']._serialized_end=598
+  _globals['_RESIDENTROW']._serialized_end=347
+  _globals['_RESIDENTSIZE']._serialized_start=349
+  _globals['_RESIDENTSIZE']._serialized_end=431
+  _globals['_RESIDENTINFO']._serialized_start=434
+  _globals['_RESIDENTINFO']._serialized_end=706
+  _globals['_RESIDENTREPORT']._serialized_start=708
+  _globals['_RESIDENTREPORT']._serialized_end=761
+  _globals['_RESIDENTLEASE']._serialized_start=763
+  _globals['_RESIDENTLEASE']._serialized_end=856
 # @@protoc_insertion_point(module_scope)

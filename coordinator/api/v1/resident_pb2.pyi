@@ -36,6 +36,9 @@ class ResidentRow(_message.Message):
     COST_USD_FIELD_NUMBER: _builtins.int
     FAILED_VERSION_FIELD_NUMBER: _builtins.int
     COUNTED_AS_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    COUNTED_AS_FULL_FIELD_NUMBER: _builtins.int
+    IS_FULL_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task that runs it, or the last one that did."""
     wake_unix_ms: _builtins.int
@@ -56,6 +59,14 @@ class ResidentRow(_message.Message):
     """The version of the app with which it last failed. A turn on another version wakes it at once."""
     counted_as: _builtins.str
     """While it has failures: its key in the tenant's TaskTotals, from which dispatchers count the failing residents."""
+    counted_as_full: _builtins.str
+    """While that is near a limit: its key in the tenant's TaskTotals.full_residents."""
+    is_full: _builtins.bool
+    """Its last failure was that its files were too large to store. A turn wakes it at once."""
+    @_builtins.property
+    def size(self) -> Global___ResidentSize:
+        """The size of its last checkpoint."""
+
     def __init__(
         self,
         *,
@@ -69,14 +80,51 @@ class ResidentRow(_message.Message):
         cost_usd: _builtins.float = ...,
         failed_version: _builtins.str = ...,
         counted_as: _builtins.str = ...,
+        size: Global___ResidentSize | None = ...,
+        counted_as_full: _builtins.str = ...,
+        is_full: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["size", b"size"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cost_usd", b"cost_usd", "counted_as", b"counted_as", "error", b"error", "failed_version", b"failed_version", "failures", b"failures", "is_released", b"is_released", "is_restarting", b"is_restarting", "task_id", b"task_id", "tokens", b"tokens", "wake_unix_ms", b"wake_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cost_usd", b"cost_usd", "counted_as", b"counted_as", "counted_as_full", b"counted_as_full", "error", b"error", "failed_version", b"failed_version", "failures", b"failures", "is_full", b"is_full", "is_released", b"is_released", "is_restarting", b"is_restarting", "size", b"size", "task_id", b"task_id", "tokens", b"tokens", "wake_unix_ms", b"wake_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ResidentRow: _TypeAlias = ResidentRow  # noqa: Y015
+
+@_typing.final
+class ResidentSize(_message.Message):
+    """The size of a resident's stored files, and the limits that applied when they were stored."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BYTES_FIELD_NUMBER: _builtins.int
+    BYTES_MAX_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    FILES_MAX_FIELD_NUMBER: _builtins.int
+    bytes: _builtins.int
+    """Their total size, before compression."""
+    bytes_max: _builtins.int
+    """The option workspace.bytes_max."""
+    files: _builtins.int
+    """The number of files, directories and links."""
+    files_max: _builtins.int
+    """The option workspace.files_max."""
+    def __init__(
+        self,
+        *,
+        bytes: _builtins.int = ...,
+        bytes_max: _builtins.int = ...,
+        files: _builtins.int = ...,
+        files_max: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "bytes_max", b"bytes_max", "files", b"files", "files_max", b"files_max"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResidentSize: _TypeAlias = ResidentSize  # noqa: Y015
 
 @_typing.final
 class ResidentInfo(_message.Message):
@@ -96,6 +144,7 @@ class ResidentInfo(_message.Message):
     TOKENS_FIELD_NUMBER: _builtins.int
     COST_USD_FIELD_NUMBER: _builtins.int
     TASK_ID_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The user."""
     name: _builtins.str
@@ -105,7 +154,7 @@ class ResidentInfo(_message.Message):
     because its user is suspended or over a quota.
     """
     reason: _builtins.str
-    """Why it waits or is held."""
+    """Why it waits or is held, or else that its files are near a limit."""
     error: _builtins.str
     """Why it last failed, unless it has worked since. It can quote the program's output, so the reader role gets none."""
     wake_unix_ms: _builtins.int
@@ -122,6 +171,10 @@ class ResidentInfo(_message.Message):
     """Their cost in US dollars, without the calls whose price is unknown."""
     task_id: _builtins.str
     """The task of its current or last run, which has its log."""
+    @_builtins.property
+    def size(self) -> Global___ResidentSize:
+        """The size of its last checkpoint. Absent before the first."""
+
     def __init__(
         self,
         *,
@@ -137,10 +190,11 @@ class ResidentInfo(_message.Message):
         tokens: _builtins.float = ...,
         cost_usd: _builtins.float = ...,
         task_id: _builtins.str = ...,
+        size: Global___ResidentSize | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["size", b"size"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cost_usd", b"cost_usd", "error", b"error", "instance_id", b"instance_id", "memory_bytes", b"memory_bytes", "name", b"name", "reason", b"reason", "reserved_bytes", b"reserved_bytes", "state", b"state", "task_id", b"task_id", "tokens", b"tokens", "user", b"user", "wake_unix_ms", b"wake_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cost_usd", b"cost_usd", "error", b"error", "instance_id", b"instance_id", "memory_bytes", b"memory_bytes", "name", b"name", "reason", b"reason", "reserved_bytes", b"reserved_bytes", "size", b"size", "state", b"state", "task_id", b"task_id", "tokens", b"tokens", "user", b"user", "wake_unix_ms", b"wake_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -180,19 +234,25 @@ class ResidentLease(_message.Message):
 
     TASK_ID_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The resident's task."""
     attempt: _builtins.int
     """The number of its attempt."""
+    @_builtins.property
+    def size(self) -> Global___ResidentSize:
+        """The size of the checkpoint."""
+
     def __init__(
         self,
         *,
         task_id: _builtins.str = ...,
         attempt: _builtins.int = ...,
+        size: Global___ResidentSize | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["size", b"size"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "size", b"size", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

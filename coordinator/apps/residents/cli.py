@@ -9,6 +9,7 @@ import click
 
 from coordinator.api import records
 from coordinator.apps.residents.client import ResidentsClient
+from coordinator.apps.residents.formatting import describe_size
 from coordinator.common.console.formatting import NOTHING, ahead, money, size
 from coordinator.common.console.output import join_sections
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
@@ -37,7 +38,7 @@ def residents() -> None:
 @click.option("--after", default="", metavar="USER/NAME", help="Continue after this resident.")
 @pass_session
 def list_residents(session: Session, /, **filters: Any) -> None:
-    """List residents with their state, memory (used and reserved) and cost, ordered by user.
+    """List residents with their state, memory (used and reserved), stored files and cost, ordered by user.
 
     \b
     Example:
@@ -56,6 +57,7 @@ def _table(page: records.ListResidentsResponse) -> str:
             each.state + (f", wakes {ahead(each.wake_unix_ms, now_unix_ms())}" if each.wake_unix_ms else ""),
             each.instance_id or NOTHING,
             f"{size(each.memory_bytes)} of {size(each.reserved_bytes)}" if each.instance_id else NOTHING,
+            describe_size(each.size),
             f"{each.tokens:,.0f}",
             money(each.cost_usd),
             each.reason or each.error or NOTHING,
@@ -63,7 +65,7 @@ def _table(page: records.ListResidentsResponse) -> str:
         for each in page.residents
     ]
     columns = [
-        *map(Column, ("USER", "NAME", "STATE", "INSTANCE", "MEMORY", "TOKENS", "COST")),
+        *map(Column, ("USER", "NAME", "STATE", "INSTANCE", "MEMORY", "FILES", "TOKENS", "COST")),
         Column("REASON", wrap=True),
     ]
     empty = "" if page.silent_shards else "no residents"

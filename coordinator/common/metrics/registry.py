@@ -182,6 +182,7 @@ METRICS: dict[str, Metric] = {
         ("resident_instances", "", "sum", "Instances that the memory of awake and waiting residents would fill."),
         ("summary_failures", "", "max", "Attempts in a row that have failed to summarize a long thread."),
         ("residents_failing", "", "sum", "Resident programs that have had to back off, and have not worked since."),
+        ("residents_nearly_full", "", "sum", "Resident programs whose stored files use 80 % of a workspace's limit."),
         ("active_users", "", "sum", "Users with a task in the last five minutes. Estimated above 1,024."),
     ),
     **_define(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from coordinator.apps.residents.formatting import describe_size
 from coordinator.features.tasks.router import describe_silent
 from coordinator.ui.routing import Action, Context, Done, PageRoute, View
 
@@ -17,7 +18,7 @@ async def _residents(view: View) -> Context:
         allow_partial=True,
         limit=PAGE_ROWS,
     )
-    return {"page": page, "describe_silent": describe_silent}
+    return {"page": page, "describe_silent": describe_silent, "describe_size": describe_size}
 
 
 async def _restart(view: View) -> Done:

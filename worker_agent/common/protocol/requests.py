@@ -276,6 +276,15 @@ class ReadJournal(Request[tuple[list[JournalEntry], str]]):
     cursor: str
 
 
+class CheckpointSize(NamedTuple):
+    """See ResidentSize in resident.proto."""
+
+    bytes: int
+    bytes_max: int
+    files: int
+    files_max: int
+
+
 class Checkpoint(NamedTuple):
     """A version of a resident's files, and the lease under which it may be stored."""
 
@@ -284,6 +293,7 @@ class Checkpoint(NamedTuple):
     """The reference to the root of the stored files, or "" while there are no files."""
     task_id: str
     attempt: int
+    size: CheckpointSize
 
 
 class Append(Request[int | None]):

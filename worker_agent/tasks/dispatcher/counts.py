@@ -20,6 +20,8 @@ DELAYED = "delayed"
 """The `RestingKey.kind` of a task that is not due yet."""
 FAILING = "failing"
 """The `RestingKey.kind` of a resident that keeps failing."""
+FULL = "full"
+"""The `RestingKey.kind` of a resident whose files are near a limit."""
 UNADMITTED = "unadmitted"
 """The `RestingKey.kind` of a dead letter that was refused when it was due, and has never run."""
 
@@ -30,9 +32,9 @@ class RestingKey(NamedTuple):
     pool: str
     priority: int
     kind: str
-    """The name of a state, DELAYED, FAILING or UNADMITTED."""
+    """The name of a state, DELAYED, FAILING, FULL or UNADMITTED."""
     stage: str
-    """A pipeline stage as PIPELINE/INDEX, the name of a failing resident, or empty."""
+    """A pipeline stage as PIPELINE/INDEX, the name of a failing or full resident, or empty."""
 
     @classmethod
     def parse(cls, text: str) -> RestingKey:

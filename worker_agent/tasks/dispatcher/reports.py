@@ -16,7 +16,7 @@ from coordinator.api.v1.task_pb2 import ClassStats, PoolStats
 from coordinator.common.metrics.registry import Subject
 from coordinator.features.monitoring.samples import Sample
 from coordinator.features.tasks.model import CLASSES, Priority
-from worker_agent.tasks.dispatcher.counts import DELAYED, FAILING, UNADMITTED
+from worker_agent.tasks.dispatcher.counts import DELAYED, FAILING, FULL, UNADMITTED
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.instances import VERSION_CHARS_MAX, Claim
 from worker_agent.tasks.dispatcher.pool import Pool
@@ -28,6 +28,8 @@ _PHASE_METRICS = {Phase.SERIAL: "tasks_blocked", Phase.READY: "queue_depth", Pha
 """The metric that counts the tasks in each phase. Tasks in any other phase count as "tasks_delayed"."""
 _RESTING_PHASES = {DELAYED: Phase.DELAYED, "waiting": Phase.SUSPENDED, "taken": Phase.TAKEN}
 """The phase that a task would have if it were in memory, by `RestingKey.kind`."""
+_RESIDENT_METRICS = {FAILING: "residents_failing", FULL: "residents_nearly_full"}
+"""The metric that counts residents, by `RestingKey.kind`."""
 _ZERO_WHEN_IDLE = (
     *_PHASE_METRICS.values(),
     "tasks_delayed",
@@ -57,7 +59,7 @@ def _groups(pool: Pool) -> Iterator[_Group]:
         if claim.entry.is_resident:  # It is counted as running above, but holds no slot.
             yield _Group(priority=claim.entry.priority, stage="", phase=Phase.RUNNING, size=-1)
     for resting, size in pool.counts.resting.items():
-        if resting.kind not in ("expired", FAILING):
+        if resting.kind not in ("expired", FAILING, FULL):
             phase = _RESTING_PHASES.get(resting.kind)
             yield _Group(priority=Priority(resting.priority), stage=resting.stage, phase=phase, size=size)
 
@@ -252,8 +254,9 @@ def _add_residents(sample: Sample, pool: Pool) -> None:
         if capacities:  # A resident that is too large for every instance asks for none, because more would not help.
             sample.add("resident_instances", count / fmean(capacities))
 
-    sample.values["residents_failing"] = 0
+    sample.values.update(dict.fromkeys(_RESIDENT_METRICS.values(), 0))
     for key, count in pool.counts.resting.items():
-        if count and key.kind == FAILING:
-            sample.add("residents_failing", count)
-            sample.notes["residents_failing"] = f"resident {key.stage}"
+        metric = _RESIDENT_METRICS.get(key.kind)
+        if count and metric:
+            sample.add(metric, count)
+            sample.notes[metric] = f"resident {key.stage}"

@@ -18,6 +18,7 @@ from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.obstacles import ended_attempts
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.reading.reasons import SUSPENDED_REASON
+from worker_agent.tasks.owner.residents import is_nearly_full
 from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.rows import RESIDENT
 from worker_agent.tasks.owner.store.tenant import Tenant
@@ -119,6 +120,10 @@ def _describe(owner: Owner, tenant: Tenant, *, name: str, row: ResidentRow) -> R
         info.reason = SUSPENDED_REASON
     else:
         info.state = "backing off" if row.failures else "asleep"
+    if row.HasField("size"):
+        info.size.CopyFrom(row.size)
+    if is_nearly_full(row.size) and not (info.reason or info.error):
+        info.reason = "its files are near their limit"
     return info
 
 

@@ -20,11 +20,11 @@ from typing import Protocol
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptResult, TaskAssignment
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.api.v1.resident_pb2 import ResidentLease, ResidentRow
+from coordinator.api.v1.resident_pb2 import ResidentLease, ResidentRow, ResidentSize
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.features.tasks import model
-from worker_agent.tasks.dispatcher.counts import FAILING, RestingKey
+from worker_agent.tasks.dispatcher.counts import FAILING, FULL, RestingKey
 from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.admission import DURATION_S_MAX
@@ -46,6 +46,7 @@ UNKNOWN_RETRY_S = 60.0
 """The interval between attempts to wake a resident that is not in the catalog. A rollback may bring it back."""
 QUOTA_RETRY_S = 900.0
 """How long a resident that a quota has stopped stays down, unless a turn needs it. A start can be expensive."""
+NEARLY_FULL_SHARE = 0.8
 _QUEUED_PHASES = (Phase.WAKING, Phase.READY, Phase.THROTTLED, Phase.STALLED)
 _TIME_DIGITS_MAX = 13
 
@@ -124,6 +125,7 @@ class Residents:
             self._timers.put(tenant, TimerKey(wake_ms, TimerKind.RESIDENT, name))
         row.wake_unix_ms = wake_ms
         self._count_failing(tenant, name, row)
+        self._count_full(tenant, name, row)
         tenant.put(RESIDENT + name, row.SerializeToString())
 
     def _count_failing(self, tenant: Tenant, name: str, row: ResidentRow) -> None:
@@ -135,6 +137,20 @@ class Residents:
         if row.failures and definition and not tenant.is_suspended:
             row.counted_as = RestingKey(pool=definition.pool, priority=0, kind=FAILING, stage=name).encode()
             self._tenants.count(tenant, row.counted_as, size_bytes=0, sign=1)
+
+    def _count_full(self, tenant: Tenant, name: str, row: ResidentRow) -> None:
+        """Keep a nearly full resident in its tenant's totals, so that its alert goes on while it sleeps."""
+        definition = self._context.catalog.tasks.get(name)
+        counted_as = ""
+        if definition and is_nearly_full(row.size):
+            counted_as = RestingKey(pool=definition.pool, priority=0, kind=FULL, stage=name).encode()
+        if counted_as == row.counted_as_full:
+            return
+        if row.counted_as_full:
+            self._tenants.count_full(tenant, row.counted_as_full, sign=-1)
+        if counted_as:
+            self._tenants.count_full(tenant, counted_as, sign=1)
+        row.counted_as_full = counted_as
 
     # Starting
 
@@ -235,6 +251,14 @@ class Residents:
             self._write(tenant, entry.name, row)
         return True
 
+    def record_checkpoint(self, tenant: Tenant, lease: ResidentLease) -> None:
+        """Update a resident's row in the batch that stores an accepted checkpoint."""
+        name = self._table.entries[lease.task_id].name
+        row = _read(tenant, name)
+        if row.size != lease.size:
+            row.size.CopyFrom(lease.size)
+            self._write(tenant, name, row)
+
     # Ending
 
     def on_attempt_end(self, entry: LiveTask, task: Task, result: AttemptResult) -> None:
@@ -257,7 +281,7 @@ class Residents:
     def on_task_end(self, tenant: Tenant, task: Task) -> None:
         """Record the outcome of a resident's task, and set the timer for its next start.
 
-        If the task has failed, so do the turns that wait for the resident. Otherwise those turns wake it again.
+        If the program cannot run, the turns that wait for it fail. Otherwise those turns wake it again.
         """
         resident = self.by_tenant[tenant].pop(task.name)
         if not self.by_tenant[tenant]:
@@ -265,17 +289,20 @@ class Residents:
         row = _read(tenant, task.name)
         now_ms = self._clock.wall_ms()
         has_failed = task.state == lifecycle.FAILED
+        # A program with too many files still starts from its last checkpoint, and the next turn may delete some.
+        refuses_turns = has_failed and task.error_code != model.RESIDENT_FULL
         if has_failed:
             row.failures += 1
             row.error = task.error
             row.failed_version = task.attempts[-1].app_version
+            row.is_full = not refuses_turns
         else:
             row.failures = 0
             row.error = ""
         self._write(tenant, task.name, row, wake_ms=_next_wake_ms(task, row, now_ms))
 
         for turn in [each for each in resident.turns if each.phase is Phase.WAKING]:
-            if has_failed:
+            if refuses_turns:
                 turn_row = self._table.row_of(turn)
                 lifecycle.finish(turn_row, lifecycle.FAILED, now_ms, error=_describe_failure(task.name, row, now_ms))
                 self.queues.place(tenant, turn_row)
@@ -294,7 +321,7 @@ class Residents:
         if not self.declared_memory_mb(name) or not tenant.user:  # This worker's catalog is behind.
             return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_RELEASED, error=result.error, retry_after_s=1)
         row = _read(tenant, name)
-        if row.failures and row.wake_unix_ms and row.failed_version == version:
+        if row.failures and row.wake_unix_ms and row.failed_version == version and not row.is_full:
             error = _describe_failure(name, row, self._clock.wall_ms())
             return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_REJECTED, error=error)
         return result
@@ -348,6 +375,11 @@ def adjust_retry(row: TaskRow, last_state: str) -> None:
         row.ClearField("crash_group")
     if task.attempts[-1].is_over_quota:
         task.due_unix_ms += round(1000 * QUOTA_RETRY_S)
+
+
+def is_nearly_full(size: ResidentSize) -> bool:
+    """Return whether a resident's files are near one of their limits."""
+    return size.bytes > NEARLY_FULL_SHARE * size.bytes_max or size.files > NEARLY_FULL_SHARE * size.files_max
 
 
 def _read(tenant: Tenant, name: str) -> ResidentRow:

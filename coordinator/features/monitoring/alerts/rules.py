@@ -247,6 +247,14 @@ _BUILT_IN = (
         "A shared budget is nearly spent. See `clusterctl quota usage --by user`.",
         inhibited_by=["budget_spent"],
     ),
+    _rule(
+        "residents_nearly_full",
+        "residents_nearly_full > 0",
+        "pool",
+        0,
+        "A resident's files are near their limit, at which its turns fail. See `clusterctl residents list`; "
+        "delete files with `clusterctl residents run`, or raise workspace.bytes_max or workspace.files_max.",
+    ),
     # Ten users' default budgets. A budget for each user does not bound the total if strangers can sign up.
     _rule(
         "daily_cost_high",

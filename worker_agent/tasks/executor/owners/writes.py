@@ -12,6 +12,7 @@ from msgspec.structs import asdict
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptWrite, ChildRequest, TurnChanges
+from coordinator.api.v1.resident_pb2 import ResidentSize
 from coordinator.api.v1.state_pb2 import Item, LogPage, Mutation
 from coordinator.apps.threads.model import attachment_key
 from coordinator.features.blobs.reference import parse_reference
@@ -55,6 +56,7 @@ def write_of_append(request: Append, attempt: int) -> AttemptWrite:
     if checkpoint:  # The owner stores a resident's checkpoint only while that resident has the lease.
         write.lease.task_id = checkpoint.task_id
         write.lease.attempt = checkpoint.attempt
+        write.lease.size.CopyFrom(ResidentSize(**checkpoint.size._asdict()))
         mutations.append(_mutation(checkpoint.key, checkpoint.root or None))
     return write
 

@@ -198,13 +198,22 @@ class Tenants:
             del totals.counts[counted_as]
         tenant.put(TOTALS, totals.SerializeToString() or None)
 
+    def count_full(self, tenant: Tenant, counted_as: str, sign: int) -> None:
+        """Add a resident whose files are near a limit to its tenant's totals (`sign` is 1), or remove it (-1)."""
+        if sign > 0:
+            tenant.totals.full_residents[counted_as] = 1
+        else:
+            tenant.totals.full_residents.pop(counted_as, None)
+        self._report(counted_as, tenant.user, sign)
+        tenant.put(TOTALS, tenant.totals.SerializeToString() or None)
+
     def forget_totals(self, tenant: Tenant) -> None:
         """Empty the totals of a tenant whose rows are being erased."""
         self._report_totals(tenant.user, tenant.totals, -1)
         tenant.totals.Clear()
 
     def _report_totals(self, user: str, totals: TaskTotals, sign: int) -> None:
-        for counted_as, count in totals.counts.items():
+        for counted_as, count in (*totals.counts.items(), *totals.full_residents.items()):
             self._report(counted_as, user, sign * count)
 
     def _report(self, counted_as: str, user: str, change: int) -> None:
