@@ -2900,6 +2900,20 @@ class ResetQuotaBalanceResponse(Record, proto="quota.ResetQuotaBalanceResponse")
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ResidentCommandResult(Record, proto="resident.ResidentCommandResult"):
+    """How a command on a resident's files has ended. As JSON, it is the result of the task."""
+
+    exit_status: int = 0
+    """Negative for a signal. 127 if it could not start."""
+    stdout: str = ""
+    """Its standard output, without the middle if it is longer than 32 KiB."""
+    stderr: str = ""
+    """The same for its standard error."""
+    is_timed_out: bool = False
+    """It was killed after ten minutes."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class ScheduleTiming(Record, proto="schedule.ScheduleTiming"):
     """When a schedule runs."""
 

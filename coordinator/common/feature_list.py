@@ -176,7 +176,7 @@ FEATURES: tuple[Feature, ...] = (
         "residents",
         commands=(
             CliCommand(
-                "residents", "coordinator.apps.residents.cli:residents", "Inspect and restart resident programs."
+                "residents", "coordinator.apps.residents.cli:residents", "Inspect and repair resident programs."
             ),
         ),
     ),

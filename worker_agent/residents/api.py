@@ -125,9 +125,10 @@ class Resident:
             )
         return cast(T, result)
 
-    async def _run(self, ctx: Context) -> int:
-        """Run a resident program until it sleeps."""
-        return await Program(self._declaration, ctx).run()
+    async def _run(self, ctx: Context, command: list[str] | None = None) -> int | dict[str, Any]:
+        """Run a resident program until it sleeps, or else an operator's command on its files."""
+        program = Program(self._declaration, ctx)
+        return await program.run_command(command) if command else await program.run()
 
     def _add_hook(self, name: str, function: T) -> T:
         if not inspect.iscoroutinefunction(hook := function):

@@ -76,6 +76,10 @@ REFUSAL_S_MAX = {EVICT: 600.0, LEAVE: 20.0}
 """How long a program may refuse to sleep when its memory is needed, and when its worker stops. It then sleeps anyway,
 and is woken again at once."""
 LEAVE_POLL_S = 1.0
+COMMAND_S_MAX = 600.0
+"""How long an operator's command may run. The user's turns wait meanwhile."""
+COMMAND_OUTPUT_BYTES_MAX = 32 << 10
+"""Both streams must fit into a result that is stored inline, even if JSON takes six characters for each byte."""
 VERSION_PLACEHOLDER = "{version}"
 
 _log = logging.getLogger("task")
@@ -166,18 +170,11 @@ class Program:
 
     async def run(self) -> int:
         """Start the program, and return once it sleeps: the Unix time in ms to wake it, or 0. Raises ResidentError."""
-        resident, ctx = self._resident, self._ctx
+        resident = self._resident
         with requires_extra("residents", f"resident {resident.name}"):
             self._httpx: Any = await asyncio.to_thread(__import__, "httpx")
-        if not self._resources.settings.sandbox.enabled:
-            raise ConfigError([f"resident {resident.name} needs a network of its own; set sandbox.enabled = true"])
-        root = await self._runtime.call(ReadState(RESIDENT_PREFIX + resident.name, is_fresh=True)) or ""
         async with AsyncExitStack() as stack:
-            files = borrow(self._runtime, self._resources, ctx.user, root, hosts=resident.hosts, is_kept=False)
-            self._files = await stack.enter_async_context(files)
-            self._files.program_version = newest(resident.version, self._files.base.program_version)
-            stack.push_async_callback(self._files.programs.close)
-            self._files.programs.gate = LeaseGate(self._runtime)
+            await self._restore_files(stack)
             self.http = await stack.enter_async_context(http_client(self._files.programs, resident.port))
             stack.push_async_callback((tasks := BackgroundTasks()).close)
             child = await self._start(stack)
@@ -192,6 +189,37 @@ class Program:
                 cause = self._crash or "a turn did not commit"
                 raise Released(f"{cause}, so the program starts again from its last checkpoint")
             raise ResidentError(self._crash + await self._log.tail())
+
+    async def run_command(self, command: Sequence[str]) -> dict[str, Any]:
+        """Run a command in place of the program, store the files, and return the fields of a ResidentCommandResult.
+
+        The `configure` hook is not called, because it may be what fails on these files.
+        """
+        async with AsyncExitStack() as stack:
+            await self._restore_files(stack)
+            result = await Workspace(self._files.programs).run(
+                self._with_version(command), timeout_s=COMMAND_S_MAX, output_bytes_max=COMMAND_OUTPUT_BYTES_MAX
+            )
+            await self._files.programs.close()  # It may have left processes that still write.
+            await self._save()
+        return {
+            "exit_status": result.exit_status,
+            "stdout": result.stdout,
+            "stderr": result.stderr,
+            "is_timed_out": result.is_timed_out,
+        }
+
+    async def _restore_files(self, stack: AsyncExitStack) -> None:
+        """Restore the last checkpoint in a directory that lasts as long as `stack`."""
+        resident = self._resident
+        if not self._resources.settings.sandbox.enabled:
+            raise ConfigError([f"resident {resident.name} needs a network of its own; set sandbox.enabled = true"])
+        root = await self._runtime.call(ReadState(RESIDENT_PREFIX + resident.name, is_fresh=True)) or ""
+        files = borrow(self._runtime, self._resources, self._ctx.user, root, hosts=resident.hosts, is_kept=False)
+        self._files = await stack.enter_async_context(files)
+        self._files.program_version = newest(resident.version, self._files.base.program_version)
+        stack.push_async_callback(self._files.programs.close)
+        self._files.programs.gate = LeaseGate(self._runtime)
 
     @property
     def _version(self) -> str:

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!coordinator/api/v1/resident.proto\x12\x0e\x63oordinator.v1\"\xa5\x02\n\x0bResidentRow\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x14\n\x0cwake_unix_ms\x18\x02 \x01(\x03\x12\x13\n\x0bis_released\x18\x03 \x01(\x08\x12\x10\n\x08\x66\x61ilures\x18\x04 \x01(\r\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x15\n\ris_restarting\x18\x06 \x01(\x08\x12\x0e\n\x06tokens\x18\x07 \x01(\x01\x12\x10\n\x08\x63ost_usd\x18\x08 \x01(\x01\x12\x16\n\x0e\x66\x61iled_version\x18\t \x01(\t\x12\x12\n\ncounted_as\x18\n \x01(\t\x12*\n\x04size\x18\x0b \x01(\x0b\x32\x1c.coordinator.v1.ResidentSize\x12\x17\n\x0f\x63ounted_as_full\x18\x0c \x01(\t\x12\x0f\n\x07is_full\x18\r \x01(\x08\"R\n\x0cResidentSize\x12\r\n\x05\x62ytes\x18\x01 \x01(\x04\x12\x11\n\tbytes_max\x18\x02 \x01(\x04\x12\r\n\x05\x66iles\x18\x03 \x01(\r\x12\x11\n\tfiles_max\x18\x04 \x01(\r\"\x90\x02\n\x0cResidentInfo\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05state\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x14\n\x0cwake_unix_ms\x18\x06 \x01(\x03\x12\x13\n\x0binstance_id\x18\x07 \x01(\t\x12\x14\n\x0cmemory_bytes\x18\x08 \x01(\x04\x12\x16\n\x0ereserved_bytes\x18\t \x01(\x04\x12\x0e\n\x06tokens\x18\n \x01(\x01\x12\x10\n\x08\x63ost_usd\x18\x0b \x01(\x01\x12\x0f\n\x07task_id\x18\x0c \x01(\t\x12*\n\x04size\x18\r \x01(\x0b\x32\x1c.coordinator.v1.ResidentSize\"5\n\x0eResidentReport\x12\r\n\x05state\x18\x01 \x01(\t\x12\x14\n\x0cmemory_bytes\x18\x02 \x01(\x04\"]\n\rResidentLease\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12*\n\x04size\x18\x03 \x01(\x0b\x32\x1c.coordinator.v1.ResidentSizeb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!coordinator/api/v1/resident.proto\x12\x0e\x63oordinator.v1\"\xd7\x02\n\x0bResidentRow\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x14\n\x0cwake_unix_ms\x18\x02 \x01(\x03\x12\x13\n\x0bis_released\x18\x03 \x01(\x08\x12\x10\n\x08\x66\x61ilures\x18\x04 \x01(\r\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x15\n\ris_restarting\x18\x06 \x01(\x08\x12\x0e\n\x06tokens\x18\x07 \x01(\x01\x12\x10\n\x08\x63ost_usd\x18\x08 \x01(\x01\x12\x16\n\x0e\x66\x61iled_version\x18\t \x01(\t\x12\x12\n\ncounted_as\x18\n \x01(\t\x12*\n\x04size\x18\x0b \x01(\x0b\x32\x1c.coordinator.v1.ResidentSize\x12\x17\n\x0f\x63ounted_as_full\x18\x0c \x01(\t\x12\x0f\n\x07is_full\x18\r \x01(\x08\x12\x30\n\x07\x63ommand\x18\x0e \x01(\x0b\x32\x1f.coordinator.v1.ResidentCommand\"\x87\x01\n\x0fResidentCommand\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0f\n\x07task_id\x18\x02 \x01(\t\x12\x11\n\targuments\x18\x03 \x03(\t\x12\x13\n\x0bis_assigned\x18\x04 \x01(\x08\x12\x11\n\tis_stored\x18\x05 \x01(\x08\x12\x14\n\x0cwake_unix_ms\x18\x06 \x01(\x03\"b\n\x15ResidentCommandResult\x12\x13\n\x0b\x65xit_status\x18\x01 \x01(\x05\x12\x0e\n\x06stdout\x18\x02 \x01(\t\x12\x0e\n\x06stderr\x18\x03 \x01(\t\x12\x14\n\x0cis_timed_out\x18\x04 \x01(\x08\"R\n\x0cResidentSize\x12\r\n\x05\x62ytes\x18\x01 \x01(\x04\x12\x11\n\tbytes_max\x18\x02 \x01(\x04\x12\r\n\x05\x66iles\x18\x03 \x01(\r\x12\x11\n\tfiles_max\x18\x04 \x01(\r\"\x90\x02\n\x0cResidentInfo\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05state\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\r\n\x05\x65rror\x18\x05 \x01(\t\x12\x14\n\x0cwake_unix_ms\x18\x06 \x01(\x03\x12\x13\n\x0binstance_id\x18\x07 \x01(\t\x12\x14\n\x0cmemory_bytes\x18\x08 \x01(\x04\x12\x16\n\x0ereserved_bytes\x18\t \x01(\x04\x12\x0e\n\x06tokens\x18\n \x01(\x01\x12\x10\n\x08\x63ost_usd\x18\x0b \x01(\x01\x12\x0f\n\x07task_id\x18\x0c \x01(\t\x12*\n\x04size\x18\r \x01(\x0b\x32\x1c.coordinator.v1.ResidentSize\"5\n\x0eResidentReport\x12\r\n\x05state\x18\x01 \x01(\t\x12\x14\n\x0cmemory_bytes\x18\x02 \x01(\x04\"]\n\rResidentLease\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\x12*\n\x04size\x18\x03 \x01(\x0b\x32\x1c.coordinator.v1.ResidentSizeb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,13 +32,17 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.resident
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_RESIDENTROW']._serialized_start=54
-  _globals['_RESIDENTROW']._serialized_end=347
-  _globals['_RESIDENTSIZE']._serialized_start=349
-  _globals['_RESIDENTSIZE']._serialized_end=431
-  _globals['_RESIDENTINFO']._serialized_start=434
-  _globals['_RESIDENTINFO']._serialized_end=706
-  _globals['_RESIDENTREPORT']._serialized_start=708
-  _globals['_RESIDENTREPORT']._serialized_end=761
-  _globals['_RESIDENTLEASE']._serialized_start=763
-  _globals['_RESIDENTLEASE']._serialized_end=856
+  _globals['_RESIDENTROW']._serialized_end=397
+  _globals['_RESIDENTCOMMAND']._serialized_start=400
+  _globals['_RESIDENTCOMMAND']._serialized_end=535
+  _globals['_RESIDENTCOMMANDRESULT']._serialized_start=537
+  _globals['_RESIDENTCOMMANDRESULT']._serialized_end=635
+  _globals['_RESIDENTSIZE']._serialized_start=637
+  _globals['_RESIDENTSIZE']._serialized_end=719
+  _globals['_RESIDENTINFO']._serialized_start=722
+  _globals['_RESIDENTINFO']._serialized_end=994
+  _globals['_RESIDENTREPORT']._serialized_start=996
+  _globals['_RESIDENTREPORT']._serialized_end=1049
+  _globals['_RESIDENTLEASE']._serialized_start=1051
+  _globals['_RESIDENTLEASE']._serialized_end=1144
 # @@protoc_insertion_point(module_scope)

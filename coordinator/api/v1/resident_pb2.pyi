@@ -7,8 +7,10 @@ Each time a resident wakes, its user's owner creates a task with the resident's 
 is the lease: its instance is the holder, and its random id is the fence. The task succeeds when the program sleeps.
 """
 
+from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -39,6 +41,7 @@ class ResidentRow(_message.Message):
     SIZE_FIELD_NUMBER: _builtins.int
     COUNTED_AS_FULL_FIELD_NUMBER: _builtins.int
     IS_FULL_FIELD_NUMBER: _builtins.int
+    COMMAND_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task that runs it, or the last one that did."""
     wake_unix_ms: _builtins.int
@@ -67,6 +70,10 @@ class ResidentRow(_message.Message):
     def size(self) -> Global___ResidentSize:
         """The size of its last checkpoint."""
 
+    @_builtins.property
+    def command(self) -> Global___ResidentCommand:
+        """The last command of an operator."""
+
     def __init__(
         self,
         *,
@@ -83,14 +90,93 @@ class ResidentRow(_message.Message):
         size: Global___ResidentSize | None = ...,
         counted_as_full: _builtins.str = ...,
         is_full: _builtins.bool = ...,
+        command: Global___ResidentCommand | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["size", b"size"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "size", b"size"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cost_usd", b"cost_usd", "counted_as", b"counted_as", "counted_as_full", b"counted_as_full", "error", b"error", "failed_version", b"failed_version", "failures", b"failures", "is_full", b"is_full", "is_released", b"is_released", "is_restarting", b"is_restarting", "size", b"size", "task_id", b"task_id", "tokens", b"tokens", "wake_unix_ms", b"wake_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "cost_usd", b"cost_usd", "counted_as", b"counted_as", "counted_as_full", b"counted_as_full", "error", b"error", "failed_version", b"failed_version", "failures", b"failures", "is_full", b"is_full", "is_released", b"is_released", "is_restarting", b"is_restarting", "size", b"size", "task_id", b"task_id", "tokens", b"tokens", "wake_unix_ms", b"wake_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ResidentRow: _TypeAlias = ResidentRow  # noqa: Y015
+
+@_typing.final
+class ResidentCommand(_message.Message):
+    """A command that the next attempt of a resident's task runs in place of the program."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    IS_ASSIGNED_FIELD_NUMBER: _builtins.int
+    IS_STORED_FIELD_NUMBER: _builtins.int
+    WAKE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    """See RunResidentCommandRequest."""
+    task_id: _builtins.str
+    """That task."""
+    is_assigned: _builtins.bool
+    """The task's attempts run the command by now, and no longer the program."""
+    is_stored: _builtins.bool
+    """Its changes are stored, so it must not run again."""
+    wake_unix_ms: _builtins.int
+    """When to start the program afterwards. 0 if only a turn wakes it."""
+    @_builtins.property
+    def arguments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The program and its arguments. They are deleted when the task ends."""
+
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.str = ...,
+        task_id: _builtins.str = ...,
+        arguments: _abc.Iterable[_builtins.str] | None = ...,
+        is_assigned: _builtins.bool = ...,
+        is_stored: _builtins.bool = ...,
+        wake_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "is_assigned", b"is_assigned", "is_stored", b"is_stored", "request_id", b"request_id", "task_id", b"task_id", "wake_unix_ms", b"wake_unix_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResidentCommand: _TypeAlias = ResidentCommand  # noqa: Y015
+
+@_typing.final
+class ResidentCommandResult(_message.Message):
+    """How a command on a resident's files has ended. As JSON, it is the result of the task."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EXIT_STATUS_FIELD_NUMBER: _builtins.int
+    STDOUT_FIELD_NUMBER: _builtins.int
+    STDERR_FIELD_NUMBER: _builtins.int
+    IS_TIMED_OUT_FIELD_NUMBER: _builtins.int
+    exit_status: _builtins.int
+    """Negative for a signal. 127 if it could not start."""
+    stdout: _builtins.str
+    """Its standard output, without the middle if it is longer than 32 KiB."""
+    stderr: _builtins.str
+    """The same for its standard error."""
+    is_timed_out: _builtins.bool
+    """It was killed after ten minutes."""
+    def __init__(
+        self,
+        *,
+        exit_status: _builtins.int = ...,
+        stdout: _builtins.str = ...,
+        stderr: _builtins.str = ...,
+        is_timed_out: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exit_status", b"exit_status", "is_timed_out", b"is_timed_out", "stderr", b"stderr", "stdout", b"stdout"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ResidentCommandResult: _TypeAlias = ResidentCommandResult  # noqa: Y015
 
 @_typing.final
 class ResidentSize(_message.Message):

@@ -2402,6 +2402,74 @@ class RestartResidentResponse(_message.Message):
 Global___RestartResidentResponse: _TypeAlias = RestartResidentResponse  # noqa: Y015
 
 @_typing.final
+class RunResidentCommandRequest(_message.Message):
+    """A command for a resident's files."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    """The user."""
+    is_routed: _builtins.bool
+    """See TaskService."""
+    name: _builtins.str
+    """The resident's name."""
+    request_id: _builtins.str
+    """A random id, so that a repeated request does not run the command again."""
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
+
+    @_builtins.property
+    def arguments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The program and its arguments."""
+
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        is_routed: _builtins.bool = ...,
+        credential: Global___TaskCredential | None = ...,
+        name: _builtins.str = ...,
+        arguments: _abc.Iterable[_builtins.str] | None = ...,
+        request_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "credential", b"credential", "is_routed", b"is_routed", "name", b"name", "request_id", b"request_id", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunResidentCommandRequest: _TypeAlias = RunResidentCommandRequest  # noqa: Y015
+
+@_typing.final
+class RunResidentCommandResponse(_message.Message):
+    """The command is accepted."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    task_id: _builtins.str
+    """The task that runs it. Its result is a ResidentCommandResult."""
+    def __init__(
+        self,
+        *,
+        task_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["task_id", b"task_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunResidentCommandResponse: _TypeAlias = RunResidentCommandResponse  # noqa: Y015
+
+@_typing.final
 class ListThreadsRequest(_message.Message):
     """Requests threads."""
 

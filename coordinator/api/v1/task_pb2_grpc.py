@@ -167,6 +167,11 @@ class TaskServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.RestartResidentRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.RestartResidentResponse.FromString,
                 _registered_method=True)
+        self.RunResidentCommand = channel.unary_unary(
+                '/coordinator.v1.TaskService/RunResidentCommand',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.RunResidentCommandRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.RunResidentCommandResponse.FromString,
+                _registered_method=True)
         self.GetPoolStats = channel.unary_unary(
                 '/coordinator.v1.TaskService/GetPoolStats',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.GetPoolStatsRequest.SerializeToString,
@@ -367,6 +372,13 @@ class TaskServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RunResidentCommand(self, request, context):
+        """Puts a resident to sleep, and runs a command on its files. Fails with NOT_FOUND if it has never run.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetPoolStats(self, request, context):
         """Returns queue and instance statistics.
         """
@@ -508,6 +520,11 @@ def add_TaskServiceServicer_to_server(servicer, server):
                     servicer.RestartResident,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.RestartResidentRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.RestartResidentResponse.SerializeToString,
+            ),
+            'RunResidentCommand': grpc.unary_unary_rpc_method_handler(
+                    servicer.RunResidentCommand,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.RunResidentCommandRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.RunResidentCommandResponse.SerializeToString,
             ),
             'GetPoolStats': grpc.unary_unary_rpc_method_handler(
                     servicer.GetPoolStats,
@@ -1203,6 +1220,33 @@ class TaskService:
             '/coordinator.v1.TaskService/RestartResident',
             coordinator_dot_api_dot_v1_dot_task__pb2.RestartResidentRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.RestartResidentResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RunResidentCommand(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.v1.TaskService/RunResidentCommand',
+            coordinator_dot_api_dot_v1_dot_task__pb2.RunResidentCommandRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.RunResidentCommandResponse.FromString,
             options,
             channel_credentials,
             insecure,

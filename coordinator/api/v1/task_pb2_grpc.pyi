@@ -95,6 +95,8 @@ class TaskServiceStub:
     """Lists the resident programs that have run, or are about to."""
     RestartResident: _grpc.UnaryUnaryMultiCallable[_task_pb2.RestartResidentRequest, _task_pb2.RestartResidentResponse]
     """Puts a resident to sleep and wakes it again, or starts it at once. Fails with NOT_FOUND if it has never run."""
+    RunResidentCommand: _grpc.UnaryUnaryMultiCallable[_task_pb2.RunResidentCommandRequest, _task_pb2.RunResidentCommandResponse]
+    """Puts a resident to sleep, and runs a command on its files. Fails with NOT_FOUND if it has never run."""
     GetPoolStats: _grpc.UnaryUnaryMultiCallable[_task_pb2.GetPoolStatsRequest, _task_pb2.GetPoolStatsResponse]
     """Returns queue and instance statistics."""
     SyncLoop: _grpc.UnaryUnaryMultiCallable[_task_pb2.SyncLoopRequest, _task_pb2.SyncLoopResponse]
@@ -167,6 +169,8 @@ class TaskServiceAsyncStub(TaskServiceStub):
     """Lists the resident programs that have run, or are about to."""
     RestartResident: _aio.UnaryUnaryMultiCallable[_task_pb2.RestartResidentRequest, _task_pb2.RestartResidentResponse]  # type: ignore[assignment]
     """Puts a resident to sleep and wakes it again, or starts it at once. Fails with NOT_FOUND if it has never run."""
+    RunResidentCommand: _aio.UnaryUnaryMultiCallable[_task_pb2.RunResidentCommandRequest, _task_pb2.RunResidentCommandResponse]  # type: ignore[assignment]
+    """Puts a resident to sleep, and runs a command on its files. Fails with NOT_FOUND if it has never run."""
     GetPoolStats: _aio.UnaryUnaryMultiCallable[_task_pb2.GetPoolStatsRequest, _task_pb2.GetPoolStatsResponse]  # type: ignore[assignment]
     """Returns queue and instance statistics."""
     SyncLoop: _aio.UnaryUnaryMultiCallable[_task_pb2.SyncLoopRequest, _task_pb2.SyncLoopResponse]  # type: ignore[assignment]
@@ -386,6 +390,14 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_task_pb2.RestartResidentResponse, _abc.Awaitable[_task_pb2.RestartResidentResponse]]:
         """Puts a resident to sleep and wakes it again, or starts it at once. Fails with NOT_FOUND if it has never run."""
+
+    @_abc_1.abstractmethod
+    def RunResidentCommand(
+        self,
+        request: _task_pb2.RunResidentCommandRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_task_pb2.RunResidentCommandResponse, _abc.Awaitable[_task_pb2.RunResidentCommandResponse]]:
+        """Puts a resident to sleep, and runs a command on its files. Fails with NOT_FOUND if it has never run."""
 
     @_abc_1.abstractmethod
     def GetPoolStats(

@@ -1,4 +1,4 @@
-"""clusterctl residents: list resident programs, read their logs and restart them."""
+"""clusterctl residents: list resident programs, read their logs, restart them and run commands on their files."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from coordinator.api import records
 from coordinator.apps.residents.client import ResidentsClient
 from coordinator.apps.residents.formatting import describe_size
 from coordinator.common.console.formatting import NOTHING, ahead, money, size
-from coordinator.common.console.output import join_sections
+from coordinator.common.console.output import RawOutput, echo, join_sections, multiline
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, table
+from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.escaping import escape
 from coordinator.features.tasks.cli.tasks import show_logs
 from coordinator.features.tasks.model import LIST_RESIDENTS_MAX, LIST_TASKS_DEFAULT
@@ -22,7 +23,7 @@ from coordinator.features.tasks.router import check_complete
 
 @click.group(cls=Group)
 def residents() -> None:
-    """Inspect and restart the users' resident programs."""
+    """Inspect and repair the users' resident programs."""
 
 
 @residents.command("list")
@@ -105,3 +106,29 @@ def restart(session: Session, user: str, name: str) -> None:
     """
     session.client(ResidentsClient).restart(name, user=user)
     session.show({"restarting": name}, lambda: f"restarting resident {name} of user {user}")
+
+
+@residents.command()
+@click.argument("user")
+@click.argument("name")
+@click.argument("command", nargs=-1, required=True)
+@pass_session
+def run(session: Session, user: str, name: str, command: tuple[str, ...]) -> None:
+    """Run a command on a resident's files, and store what it changes.
+
+    The resident is put to sleep first, and its turns wait. The command runs in its sandbox for up to ten minutes,
+    without input, secrets or a model. If it fails, the exit status is 1.
+
+    \b
+    Example:
+      clusterctl residents run ann openclaw -- du -h -d 3
+    """
+    result = session.client(ResidentsClient).run(name, command, user=user)
+    if session.output == "table":
+        RawOutput().write(result.stdout.encode(), is_last=True)
+        echo(multiline(result.stderr), err=True, newline=False)
+    else:
+        session.show(result, lambda: "")
+    if result.exit_status or result.is_timed_out:
+        ending = "was killed after ten minutes" if result.is_timed_out else f"exited with status {result.exit_status}"
+        raise CoordinatorError(f"{command[0]} {ending}; any changes that it made are stored")

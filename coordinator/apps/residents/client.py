@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import secrets
+from collections.abc import Sequence
+from typing import Any
+
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
-from coordinator.api.v1.task_pb2 import ListResidentsRequest, RestartResidentRequest
+from coordinator.api.v1.task_pb2 import ListResidentsRequest, RestartResidentRequest, RunResidentCommandRequest
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.common.model.keys import check_key, key_hash
 from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
-from coordinator.features.tasks.client import open_router
+from coordinator.features.tasks.client import AsyncTaskHandle, open_router
 from coordinator.features.tasks.model import LIST_RESIDENTS_MAX, LIST_TASKS_DEFAULT
 from coordinator.features.tasks.router import check_complete
 
@@ -74,6 +78,29 @@ class AsyncResidentsClient(Namespace):
         request = RestartResidentRequest(user=user, name=name)
         await self._connection.shared(open_router).call_at(key_hash(user), "RestartResident", request)
 
+    async def run(self, name: str, command: Sequence[str], *, user: str) -> records.ResidentCommandResult:
+        """Run a command on a resident's files in its sandbox, store what it changes, and return how it has ended.
+
+        A resident that is awake is put to sleep first, after its current turn. Later turns wait for the command.
+
+        Args:
+            name: The resident's name.
+            command: The program and its arguments. `{version}` is replaced as in the resident's own command.
+            user: The user's id.
+
+        Raises:
+            Refused: It has never run, its user is suspended, or another command has not ended.
+            TaskError: The command was cancelled, or the files could not be restored or stored.
+        """
+        check_key(user, "user")
+        if isinstance(command, str):
+            raise InvalidRequest(f'the command is the string {command!r:.100}; pass a list, such as ["sh", "-c", ...]')
+        router = self._connection.shared(open_router)
+        request = RunResidentCommandRequest(user=user, name=name, arguments=command, request_id=secrets.token_hex(16))
+        accepted = await router.call_at(key_hash(user), "RunResidentCommand", request)
+        fields = await AsyncTaskHandle[dict[str, Any]](router, accepted.task_id).result()
+        return records.ResidentCommandResult(**fields)
+
 
 class ResidentsClient(BlockingNamespace[AsyncResidentsClient]):
     """The blocking form of `AsyncResidentsClient`."""
@@ -83,3 +110,4 @@ class ResidentsClient(BlockingNamespace[AsyncResidentsClient]):
     list = blocking(AsyncResidentsClient.list)
     get = blocking(AsyncResidentsClient.get)
     restart = blocking(AsyncResidentsClient.restart)
+    run = blocking(AsyncResidentsClient.run)

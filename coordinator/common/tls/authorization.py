@@ -91,6 +91,7 @@ _AUDITED = (
     "TriggerJob",
     "ResolveDeadLetters",
     "RestartResident",
+    "RunResidentCommand",
     "RenewCertificate",
     "RegisterApp",
     "EraseUser",

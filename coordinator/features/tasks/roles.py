@@ -37,6 +37,7 @@ ROLES = {
     _TASKS + "ResolveDeadLetters": OPERATORS | _WORKERS,
     _TASKS + "ListResidents": READERS,
     _TASKS + "RestartResident": OPERATORS | _WORKERS,
+    _TASKS + "RunResidentCommand": OPERATORS | _WORKERS,
     _TASKS + "GetPoolStats": READERS,
     _TASKS + "SyncLoop": frozenset({Role.WORKER}),
     "/coordinator.v1.DispatchService/Attach": _WORKERS,

@@ -50,6 +50,8 @@ def ask_model(text):
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
+        if "grow_mb" in memory:  # It is asked whether it can sleep, so the next checkpoint is not a turn's.
+            pathlib.Path("growth").write_bytes(bytes(memory["grow_mb"] << 20))
         self.reply(memory.get("sleep", True))
 
     def do_POST(self):
@@ -60,6 +62,10 @@ class Handler(BaseHTTPRequestHandler):
         if "break_off" in order:
             self.reply({"messages": []})
             os._exit(4)
+        if "status" in order:
+            return self.send_error(order["status"])
+        if "delete" in order:
+            os.remove(order["delete"])
         if "crash" in order:
             os._exit(3)
         if "ask" in order:
@@ -80,6 +86,8 @@ class Handler(BaseHTTPRequestHandler):
                 self.wfile.write(bytes(1 << 14))
         if "allocate_mb" in order:
             memory["ballast"] = bytearray(b"x") * (order["allocate_mb"] << 20)
+        if "grow_mb" in order:
+            memory["grow_mb"] = order["grow_mb"]
         if "later" in order:
             threading.Timer(0.1, pathlib.Path("later").write_text, [order["later"]]).start()
         if "beacon" in order:
@@ -129,7 +137,7 @@ async def before_sleep(http: httpx.AsyncClient) -> datetime | bool:
 async def relay(http: httpx.AsyncClient, order: dict[str, Any]) -> dict[str, Any]:
     ctx = current_context()
     await ctx.emit("sent")
-    reply: dict[str, Any] = (await http.post("/v1/chat/completions", json=order)).json()
+    reply: dict[str, Any] = (await http.post("/v1/chat/completions", json=order)).raise_for_status().json()
     await asyncio.sleep(order.get("break_off", 0))
     if ctx.attempt <= order.get("fails_until", 0):
         raise RuntimeError("the turn failed after the program had stored the message")

@@ -1,4 +1,4 @@
-"""List and restart resident programs for operators. Pure. A resident is listed from its first start on."""
+"""List and restart residents, and run commands on their files. Pure. A resident is listed from its first start on."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from operator import attrgetter
 from typing import NamedTuple, get_args
 
 from coordinator.api.v1.resident_pb2 import ResidentInfo, ResidentRow
-from coordinator.api.v1.task_pb2 import ListResidentsRequest, ListResidentsResponse
+from coordinator.api.v1.task_pb2 import ListResidentsRequest, ListResidentsResponse, RunResidentCommandRequest
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.common.model.keys import key_hash
 from coordinator.features.tasks.model import LIST_RESIDENTS_MAX, LIST_TASKS_DEFAULT, RESIDENT_CURSOR_SEPARATOR
@@ -18,7 +18,7 @@ from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.obstacles import ended_attempts
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.reading.reasons import SUSPENDED_REASON
-from worker_agent.tasks.owner.residents import is_nearly_full
+from worker_agent.tasks.owner.residents import has_command, is_nearly_full
 from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.rows import RESIDENT
 from worker_agent.tasks.owner.store.tenant import Tenant
@@ -26,6 +26,7 @@ from worker_agent.tasks.owner.store.tenant import Tenant
 TENANTS_PER_SLICE = 50
 ERROR_CHARS_MAX = 500
 """The length to which a listed resident's error is cut, so that a page fits into one message. The log has the rest."""
+COMMAND_REQUEST_BYTES_MAX = 64 << 10
 _REPORTED_STATES = get_args(ResidentState)
 _ORDER = attrgetter("user", "name")
 
@@ -115,6 +116,8 @@ def _describe(owner: Owner, tenant: Tenant, *, name: str, row: ResidentRow) -> R
     resident = owner.residents.find(tenant, name)
     if resident:
         _add_task(info, owner, resident.entry)
+        if has_command(row) and not info.reason:
+            info.reason = "it runs an operator's command"
     elif tenant.is_suspended:
         info.state = "held"
         info.reason = SUSPENDED_REASON
@@ -155,6 +158,33 @@ def _add_task(info: ResidentInfo, owner: Owner, entry: LiveTask) -> None:
 
 def restart(owner: Owner, tenant: Tenant, name: str) -> None:
     """Restart a resident. Raises Refused if it has never run, is no longer declared, or its user is suspended."""
+    _check_can_start(owner, tenant, name)
+    owner.residents.restart(tenant, name)
+
+
+def run_command(owner: Owner, tenant: Tenant, request: RunResidentCommandRequest) -> str:
+    """Have a resident's task run a command in place of the program, and return the task's id.
+
+    Raises:
+        InvalidRequest: The command is empty or too long.
+        Refused: As for `restart`, or another command has not ended.
+    """
+    if not request.arguments or request.ByteSize() > COMMAND_REQUEST_BYTES_MAX:
+        raise InvalidRequest(f"invalid command; pass a program and at most {COMMAND_REQUEST_BYTES_MAX} bytes in all")
+    _check_can_start(owner, tenant, request.name)
+    row = ResidentRow.FromString(tenant.get(RESIDENT + request.name) or b"")
+    if request.request_id and request.request_id == row.command.request_id:
+        return row.command.task_id
+    if has_command(row) and owner.residents.find(tenant, request.name):
+        raise Refused(
+            RefusalReason.PRECONDITION,
+            f"resident {request.name} has not finished another command; "
+            f"wait for it, or end it with `clusterctl tasks cancel {row.task_id}`",
+        )
+    return owner.residents.run_command(tenant, request.name, request.arguments, request_id=request.request_id)
+
+
+def _check_can_start(owner: Owner, tenant: Tenant, name: str) -> None:
     subject = f"resident {name[:100]!r} of user {tenant.user[:100]!r}"
     if not owner.residents.declared_memory_mb(name):
         raise Refused(
@@ -163,5 +193,4 @@ def restart(owner: Owner, tenant: Tenant, name: str) -> None:
     if tenant.generation.is_erasing or tenant.get(RESIDENT + name) is None:
         raise Refused(RefusalReason.NOT_FOUND, f"{subject} has never run; see `clusterctl residents list`")
     if tenant.is_suspended:
-        raise Refused(RefusalReason.PRECONDITION, f"cannot restart {subject}: {SUSPENDED_REASON}")
-    owner.residents.restart(tenant, name)
+        raise Refused(RefusalReason.PRECONDITION, f"{subject} cannot run: {SUSPENDED_REASON}")

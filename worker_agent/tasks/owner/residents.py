@@ -10,17 +10,22 @@ go there at once, for as long as the program is awake.
 
 A checkpoint names its lease, and is stored only while that attempt is current. The next holder reads the checkpoint
 after that attempt has ended, so it never misses one that was acknowledged.
+
+An operator's command needs the same lease, so it is an attempt of the same task. The attempt that runs the program ends
+first, and the task then ends with the command's result.
 """
 
 from __future__ import annotations
 
+import json
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptResult, TaskAssignment
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.api.v1.resident_pb2 import ResidentLease, ResidentRow, ResidentSize
+from coordinator.api.v1.resident_pb2 import ResidentCommand, ResidentLease, ResidentRow, ResidentSize
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.features.tasks import model
@@ -207,13 +212,29 @@ class Residents:
             task_row.task.due_unix_ms = self._clock.wall_ms()
             self.queues.place(tenant, task_row)
 
+    def run_command(self, tenant: Tenant, name: str, arguments: Sequence[str], *, request_id: str) -> str:
+        """Stop a declared resident's program, have its next attempt run a command, and return the id of its task."""
+        # If the program goes to sleep in good order, it will say when to wake it instead.
+        wake_ms = self._clock.wall_ms() if self.find(tenant, name) else _read(tenant, name).wake_unix_ms
+        self.restart(tenant, name)
+        row = _read(tenant, name)
+        command = ResidentCommand(request_id=request_id, task_id=row.task_id, arguments=arguments, wake_unix_ms=wake_ms)
+        row.command.CopyFrom(command)
+        row.is_restarting = False
+        self._write(tenant, name, row)
+        return row.task_id
+
     def complete_assignment(self, entry: LiveTask, assignment: TaskAssignment) -> None:
         """Add what an instance needs to run a resident, or one of its turns."""
         if entry.is_resident:
             row = _read(entry.tenant, entry.name)
             assignment.resident_memory_mb = entry.memory_mb
             assignment.is_released = row.is_released
-            row.is_restarting = False  # This start is the restart.
+            if has_command(row):
+                row.command.is_assigned = True
+                assignment.arguments = json.dumps({"command": list(row.command.arguments)})
+            else:
+                row.is_restarting = False  # This start is the restart.
             self._write(entry.tenant, entry.name, row)
         elif entry.instance_id:
             resident = self._resident_of(entry)
@@ -255,20 +276,29 @@ class Residents:
         """Update a resident's row in the batch that stores an accepted checkpoint."""
         name = self._table.entries[lease.task_id].name
         row = _read(tenant, name)
-        if row.size != lease.size:
+        is_of_command = has_command(row) and row.command.is_assigned
+        if is_of_command:
+            row.command.is_stored = True
+        if is_of_command or row.size != lease.size:
             row.size.CopyFrom(lease.size)
             self._write(tenant, name, row)
 
     # Ending
 
-    def on_attempt_end(self, entry: LiveTask, task: Task, result: AttemptResult) -> None:
-        """Record the usage of a resident's ended attempt and whether it stopped cleanly. Reroute its queued turns."""
+    def on_attempt_end(self, entry: LiveTask, task: Task, result: AttemptResult) -> AttemptResult:
+        """Record the usage of a resident's ended attempt and whether it stopped cleanly. Reroute its queued turns.
+
+        Return the result to record, which differs from `result` only if the task has a command to run.
+        """
         row = _read(entry.tenant, entry.name)
         row.is_released = result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
         row.tokens += task.attempts[-1].tokens
         row.cost_usd += task.attempts[-1].cost_usd
+        if has_command(row):
+            result = _result_with_command(row.command, result)
         self._write(entry.tenant, entry.name, row)
         self.on_report(entry)
+        return result
 
     def restart_if_awaited(self, entry: LiveTask) -> None:
         """Start a resident that a quota has just stopped, if a turn waits for it. `route` does so for later turns."""
@@ -288,10 +318,12 @@ class Residents:
             del self.by_tenant[tenant]
         row = _read(tenant, task.name)
         now_ms = self._clock.wall_ms()
-        has_failed = task.state == lifecycle.FAILED
+        has_failed = task.state == lifecycle.FAILED and not has_command(row)
         # A program with too many files still starts from its last checkpoint, and the next turn may delete some.
         refuses_turns = has_failed and task.error_code != model.RESIDENT_FULL
-        if has_failed:
+        if has_command(row):  # Its outcome says nothing about the program.
+            row.command.ClearField("arguments")
+        elif has_failed:
             row.failures += 1
             row.error = task.error
             row.failed_version = task.attempts[-1].app_version
@@ -377,6 +409,24 @@ def adjust_retry(row: TaskRow, last_state: str) -> None:
         task.due_unix_ms += round(1000 * QUOTA_RETRY_S)
 
 
+def has_command(row: ResidentRow) -> bool:
+    """Return whether a resident's task has an operator's command to run, or is running it."""
+    return bool(row.command.arguments) and row.command.task_id == row.task_id
+
+
+def _result_with_command(command: ResidentCommand, result: AttemptResult) -> AttemptResult:
+    """Return the result to record for an attempt of a task with a command, and note when to wake the program."""
+    has_succeeded = result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
+    if not command.is_assigned:  # However the program has ended, the task must go on.
+        if has_succeeded:
+            command.wake_unix_ms = _parse_wake_ms(result.result)
+        return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_RELEASED, error="it stopped for an operator's command")
+    if command.is_stored and not has_succeeded:
+        error = f"the command's changes are stored, but its output was lost: {result.error}"
+        return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_REJECTED, error=error)
+    return result
+
+
 def is_nearly_full(size: ResidentSize) -> bool:
     """Return whether a resident's files are near one of their limits."""
     return size.bytes > NEARLY_FULL_SHARE * size.bytes_max or size.files > NEARLY_FULL_SHARE * size.files_max
@@ -389,14 +439,20 @@ def _read(tenant: Tenant, name: str) -> ResidentRow:
 
 def _next_wake_ms(task: Task, row: ResidentRow, now_ms: int) -> int:
     """Return when to wake a resident whose task has ended, or 0 to wait for a turn."""
+    if row.command.task_id == task.id:
+        return now_ms if row.is_restarting else row.command.wake_unix_ms
     if task.state == lifecycle.FAILED:
         return now_ms + round(1000 * backoff_s(row.failures, BACKOFF_S_MIN, BACKOFF_S_MAX))
     if task.state != lifecycle.SUCCEEDED:
         return 0
     if row.is_restarting:
         return now_ms
-    is_time = task.result.isdecimal() and len(task.result) <= _TIME_DIGITS_MAX  # An instance can send anything.
-    return int(task.result) if is_time else 0
+    return _parse_wake_ms(task.result)
+
+
+def _parse_wake_ms(result: str) -> int:
+    is_time = result.isdecimal() and len(result) <= _TIME_DIGITS_MAX  # An instance can send anything.
+    return int(result) if is_time else 0
 
 
 def _describe_failure(name: str, row: ResidentRow, now_ms: int) -> str:

@@ -326,6 +326,14 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
 
         return await self._with_tenant(request, context, "RestartResident", restart, is_change=True)
 
+    async def RunResidentCommand(
+        self, request: task_pb2.RunResidentCommandRequest, context: Context
+    ) -> task_pb2.RunResidentCommandResponse:
+        def run(owner: Owner, tenant: Tenant, _: Scope) -> task_pb2.RunResidentCommandResponse:
+            return task_pb2.RunResidentCommandResponse(task_id=resident_admin.run_command(owner, tenant, request))
+
+        return await self._with_tenant(request, context, "RunResidentCommand", run, is_change=True)
+
     async def _with_tenant(
         self,
         request: Any,

@@ -211,7 +211,7 @@ class Leases:
 
         is_resident = entry.is_resident
         if is_resident:
-            self._residents.on_attempt_end(entry, task, result)
+            result = self._residents.on_attempt_end(entry, task, result)
             if attempt.report.resident.state == "idle":  # It returns to a shared process, so the crash must count.
                 result.ClearField("crash_group")
         elif result.resident:

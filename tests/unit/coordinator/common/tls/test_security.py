@@ -308,7 +308,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                 "EraseUsageHistory",
             ):
                 expected = role is not Role.READER
-            elif name in ("ResolveDeadLetters", "RestartResident", "SyncTokens"):
+            elif name in ("ResolveDeadLetters", "RestartResident", "RunResidentCommand", "SyncTokens"):
                 expected = role in (Role.OPERATOR, Role.WORKER, Role.MASTER)
             elif name == "TriggerJob":
                 expected = role in (Role.OPERATOR, Role.SERVICE, Role.MASTER)

@@ -1,5 +1,6 @@
 """The leases of resident programs, and the routing of their turns."""
 
+import json
 from copy import copy
 from typing import Any
 
@@ -7,10 +8,14 @@ import pytest
 
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.api.v1.dispatch_pb2 import THROTTLE_SCOPE_USER
+from coordinator.api.v1.resident_pb2 import ResidentInfo
+from coordinator.api.v1.task_pb2 import ListResidentsRequest, ListResidentsResponse, RunResidentCommandRequest
+from coordinator.common.model.errors import Refused
 from coordinator.features.blobs.reference import RESIDENT_PREFIX
+from coordinator.features.tasks.model import RESIDENT_FULL
 from tests.support.drivers.owner import DAY_S, NAMES, POOL, Attempt, Fleet
 from tests.unit.worker_agent.tasks.owner.test_suspension import suspend
-from worker_agent.tasks.owner import residents
+from worker_agent.tasks.owner import resident_admin, residents
 
 
 def declare(fleet: Fleet, memory_mb: int) -> None:
@@ -54,10 +59,11 @@ def awake(fleet: Fleet) -> Attempt:
     return lease
 
 
-def checkpoint(lease: Attempt) -> dict[str, Any]:
+def checkpoint(lease: Attempt, **used: int) -> dict[str, Any]:
+    size = {"bytes_max": 100, "files_max": 100, **used}
     mutations = [{"key": RESIDENT_PREFIX + "notes", "put": b"root"}]
     return {
-        "lease": {"task_id": lease.task_id, "attempt": lease.assignment.attempt},
+        "lease": {"task_id": lease.task_id, "attempt": lease.assignment.attempt, "size": size},
         "appends": {"mutations": mutations},
     }
 
@@ -179,3 +185,103 @@ def test_a_resident_that_fits_nowhere_starts_once_a_deployment_makes_it_fit(flee
     fleet.wait(2)
     assert running(fleet) == ["notes on w2"]
     assert fleet.assigned[0].assignment.resident_memory_mb == 150
+
+
+def listed(fleet: Fleet) -> ResidentInfo:
+    page = ListResidentsResponse()
+    list(resident_admin.list_residents([fleet.worker.owner], ListResidentsRequest(user="ann"), page))
+    return page.residents[0]
+
+
+@pytest.mark.parametrize("nearly_full", [{"bytes": 81}, {"files": 81}])
+def test_a_nearly_full_resident_is_counted_while_it_sleeps(fleet: Fleet, nearly_full: dict[str, int]) -> None:
+    lease = awake(fleet)
+    lease.write(**checkpoint(lease, **nearly_full))
+    lease.finish(result="0")
+    fleet.failover()
+    assert (fleet.metrics()["residents_nearly_full"], fleet.metrics()["dead_letters"]) == (1, 0)
+    assert listed(fleet).reason == "its files are near their limit"
+
+    lease = awake(fleet)
+    lease.write(**checkpoint(lease, bytes=80, files=80))
+    assert (fleet.metrics()["residents_nearly_full"], listed(fleet).size.bytes) == (0, 80)
+
+
+def test_a_resident_that_has_outgrown_its_limit_still_takes_turns(fleet: Fleet) -> None:
+    """Neither a turn that waits nor a later one fails, since either may delete files."""
+    report(lease := awake(fleet), "stopping")
+    turn = park_turn(fleet)
+    lease.finish("REJECTED", error="too large", error_code=RESIDENT_FULL)
+    assert (fleet.states(turn), running(fleet)) == ("waiting", ["notes on w2"])
+
+    fleet.cancel(turn)
+    fleet.finish("REJECTED", error="too large", error_code=RESIDENT_FULL)
+    assert listed(fleet).state == "backing off"
+    assert (fleet.states(park_turn(fleet)), running(fleet)) == ("waiting", ["notes on w2"])
+
+
+def test_a_failed_start_is_retried_on_another_instance(fleet: Fleet) -> None:
+    """The roomiest one may lack the version that the user's files need."""
+    park_turn(fleet)
+    fleet.finish("FAILED", error="no such program")
+    fleet.wait(10)
+    assert running(fleet) == ["notes on w1"]
+
+
+def run_command(fleet: Fleet, request_id: str = "first") -> str:
+    owner = fleet.worker.owner
+    request = RunResidentCommandRequest(user="ann", name="notes", arguments=["ls"], request_id=request_id)
+    task_id = fleet.worker.apply(resident_admin.run_command, owner, owner.tenant("ann"), request)
+    fleet.settle()
+    return task_id
+
+
+def arguments(fleet: Fleet) -> list[Any]:
+    return [json.loads(each.assignment.arguments) for each in fleet.assigned]
+
+
+@pytest.mark.parametrize("is_awake", [False, True])
+def test_a_command_runs_once_in_place_of_the_program_and_keeps_its_wake_time(fleet: Fleet, is_awake: bool) -> None:
+    lease = awake(fleet)
+    wake_time = str(fleet.clock.wall_ms() + 1000 * DAY_S)
+    if is_awake:
+        task_id = run_command(fleet)
+        assert fleet.assigned == [lease]
+        lease.finish(result=wake_time)
+    else:
+        lease.finish(result=wake_time)
+        task_id = run_command(fleet)
+    fleet.failover()
+    assert arguments(fleet) == [{"command": ["ls"]}]
+    with pytest.raises(Refused, match="another command"):
+        run_command(fleet, "second")
+
+    fleet.finish(result="{}")
+    assert (run_command(fleet), fleet.states(task_id)) == (task_id, "succeeded")
+    fleet.wait(DAY_S - 60)
+    assert not fleet.assigned
+    fleet.wait(60)
+    assert arguments(fleet) == [{}]
+
+
+@pytest.mark.parametrize("outcome", ["SUCCEEDED", "REJECTED"])
+def test_turns_wait_for_a_command_and_run_however_it_ends(fleet: Fleet, outcome: str) -> None:
+    lease = awake(fleet)
+    run_command(fleet)
+    lease.finish("REJECTED", error="it fails as it stops")
+    turn = park_turn(fleet)
+    assert arguments(fleet) == [{"command": ["ls"]}]
+    fleet.finish(outcome)
+    assert (fleet.states(turn), arguments(fleet)) == ("waiting", [{}])
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_lost_command_is_repeated_only_if_its_changes_are_lost_too(fleet: Fleet, is_stored: bool) -> None:
+    awake(fleet).finish(result="0")
+    task_id = run_command(fleet)
+    if is_stored:
+        fleet.assigned[0].write(**checkpoint(fleet.assigned[0]))
+    fleet.kill("w2")
+    fleet.wait(20)
+    assert arguments(fleet) == ([] if is_stored else [{"command": ["ls"]}])
+    assert ("changes are stored" in fleet.task(task_id).error) == is_stored
