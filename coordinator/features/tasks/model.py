@@ -37,10 +37,10 @@ BATCH_BYTES = 2 << 20
 LIST_TASKS_DEFAULT = 100
 LIST_TASKS_MAX = 10_000
 LIST_RESIDENTS_MAX = 1_000
-RESIDENT_FULL = "resident_full"
-"""The error code of a resident's task whose program ran, but whose files had grown too large to store."""
 RESIDENT_CURSOR_SEPARATOR = "/"
 """The separator in "USER/NAME", the pagination cursor of a list of residents. Only USER can contain it."""
+RESIDENT_FULL = "resident_full"
+"""The error code of a resident's task whose program ran, but whose files had grown too large to store."""
 NEVER_MS = 10**14
 """A time in the far future that means "never", for example as the expiry of a task that has waited."""
 ERROR_CHARS_MAX = 1_024

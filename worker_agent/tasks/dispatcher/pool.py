@@ -188,6 +188,8 @@ class Pool:
     def before_end(self, claim: Claim, result: AttemptResult) -> None:
         """Update the metrics, balancer and forecast with an attempt's result. Call it before the task is updated."""
         entry = claim.entry
+        has_failed = result.outcome in RETRIED_OUTCOMES
+        entry.failed_on = (*entry.failed_on, claim.instance.id)[-FAILURES_KEPT:] if has_failed else ()
         if entry.is_resident or claim.task.is_listener:  # How long these run says nothing about an instance or a pool.
             return
         now_s = self._clock.monotonic()
@@ -196,7 +198,6 @@ class Pool:
         duration_ms = max(0, now_ms - started_ms)
         busy_ms = duration_ms - claim.idle_ms(now_ms)
         has_succeeded = result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
-        has_failed = result.outcome in RETRIED_OUTCOMES
         was_stopped_at_deadline = (
             result.outcome == task_pb2.ATTEMPT_OUTCOME_TIMED_OUT
             and entry.has_deadline
@@ -204,7 +205,6 @@ class Pool:
         )
 
         self.meter.on_end(claim, result, duration_ms=duration_ms, now_ms=now_ms)
-        entry.failed_on = (*entry.failed_on, claim.instance.id)[-FAILURES_KEPT:] if has_failed else ()
         entry.version = ""
         if has_succeeded:
             self.obstacles.note_recovery(entry.name, now_ms)
