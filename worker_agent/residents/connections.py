@@ -15,6 +15,7 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.background import BackgroundTasks
 from worker_agent.common.protocol.requests import ConfirmLease, Runtime
 from worker_agent.common.sandbox.client import Child, SandboxClient
+from worker_agent.runtime.llm.outages import TO_RESIDENT
 from worker_agent.runtime.metering.attribution import already_metered
 from worker_agent.runtime.workspace.programs import Programs
 
@@ -54,9 +55,10 @@ async def http_client(programs: Programs, port: int) -> AsyncIterator[AsyncClien
     import httpx
 
     class Client(httpx.AsyncClient):
-        async def send(self, *args: Any, **kwargs: Any) -> httpx.Response:
+        async def send(self, request: httpx.Request, **kwargs: Any) -> httpx.Response:
+            request.extensions[TO_RESIDENT] = True
             with already_metered():  # The program may speak OpenAI's protocol, and its own calls are what costs.
-                return await super().send(*args, **kwargs)
+                return await super().send(request, **kwargs)
 
     async def keep_encoded(response: httpx.Response) -> None:
         response.headers.pop("Content-Encoding", None)  # Decompression would get around RESPONSE_BYTES_MAX.

@@ -28,6 +28,8 @@ from worker_agent.runtime.llm.metered_http import requests_adapter
 from worker_agent.runtime.llm.recognition import billed_api, environment_secrets, keys_of, meterable
 from worker_agent.runtime.replay.entries.failures import is_replayed, original_of, restarts_step
 
+TO_RESIDENT = "fleet_resident"
+"""The httpx extension that marks a request to a resident program, which may speak a provider's protocol."""
 _TRANSPORT_CLASSES = {"APIConnectionError", "TransportError", "ConnectionError", "Timeout", "ChunkedEncodingError"}
 
 Meaning: TypeAlias = Outage | ModelError | None
@@ -96,6 +98,8 @@ def _of_group(members: list[Meaning]) -> Meaning:
 
 def _is_model_call(request: Any) -> bool:
     if not request or request.method != "POST":
+        return False
+    if TO_RESIDENT in (_attribute(request, "extensions") or ()):
         return False
     return bool(meterable(request) or billed_api(request.url.host, request.url.path))
 

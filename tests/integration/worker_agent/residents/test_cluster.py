@@ -212,6 +212,14 @@ def test_a_message_that_crashes_the_program_fails_alone(client: ClusterClient) -
     assert tell(client, user, say="two")["messages"] == ["one", "two"]
 
 
+@pytest.mark.parametrize("status", [400, 503])
+def test_an_error_of_the_program_is_not_blamed_on_a_provider(client: ClusterClient, user: str, status: int) -> None:
+    """The program's path is that of OpenAI's API."""
+    task = client.tasks.submit("tell", {"order": {"status": status}}, user=user, attempts_max=1)
+    with pytest.raises(TaskFailed, match=f"HTTPStatusError.*{status}"):
+        task.result(WAIT_S)
+
+
 def test_turns_for_two_instances_in_one_task_group_both_finish(client: ClusterClient) -> None:
     task = client.tasks.submit("tell_in_group", {"text": "hello"}, user=(user := unique_name("ann")))
     task.result(timeout_s=WAIT_S)
