@@ -90,7 +90,7 @@ def is_alerting(cluster: LocalCluster) -> bool:
 def test_a_full_resident_alerts_and_still_takes_the_turn_that_deletes_a_file(cluster: LocalCluster) -> None:
     client, user = cluster.client(), unique_name("ann")
     tell(client, user, noise_mb=LIMIT_MB - 1, grow_mb=2)
-    assert "9.0 MiB of 10.0 MiB" in clusterctl(cluster, f"residents list --user {user}")
+    assert "9.0 MiB of 10 MiB" in clusterctl(cluster, f"residents list --user {user}")
     wait_until(lambda: is_alerting(cluster), "the alert fires")
 
     client.residents.restart("notes", user=user)
