@@ -44,7 +44,7 @@ PAUSE_S = 0.5
 
 def run(emit: Emit, wakes: int = 3) -> None:
     """Run all measurements. The first run installs OpenClaw."""
-    os.environ["PATH"] = openclaw.search_path()
+    os.environ.update(openclaw.install())
 
     def configure(config: ClusterConfig) -> ClusterConfig:
         first, second = config.workers
@@ -103,7 +103,8 @@ def bare_gateway(home: Path, model_url: str) -> Iterator[tuple[int, Callable[[],
     (config := home / "openclaw.json").write_text(json.dumps(example.configuration(model_url, MODEL, "openai-chat")))
     paths = {"HOME": str(home), "OPENCLAW_CONFIG_PATH": str(config), "OPENCLAW_STATE_DIR": str(home / ".openclaw")}
     environment = {**example.ENVIRONMENT, **paths, "PATH": os.environ["PATH"], "OPENAI_API_KEY": "no-key"}
-    command, is_ready = ["openclaw", "gateway", f"--port={port}"], False
+    program = Path(os.environ["CLAW_DIRECTORY"], openclaw.VERSION, "bin/openclaw")
+    command, is_ready = [str(program), "gateway", f"--port={port}"], False
 
     def turn() -> None:
         nonlocal is_ready

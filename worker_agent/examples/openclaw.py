@@ -7,6 +7,7 @@ import asyncio
 import hashlib
 import hmac
 import json
+import logging
 import os
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -15,9 +16,22 @@ from urllib.parse import urlencode
 
 import httpx
 
-from worker_agent import App, Context, Forbidden, PermanentError, ResidentSetup, Step
+from worker_agent import (
+    App,
+    Context,
+    Forbidden,
+    PermanentError,
+    ResidentSetup,
+    RunResult,
+    Step,
+    UserFacingError,
+    WorkspaceTooLarge,
+)
 from worker_agent.webhooks import Submit, Verifier, WebhookRequest
 
+DIRECTORY = os.environ.get("CLAW_DIRECTORY", "/usr/local/lib/openclaw")
+"""It has a directory for each installed version, and `skills` for those that all users share."""
+VERSION = os.environ.get("CLAW_VERSION", "2026.9.6")
 PUBLIC_URL = os.environ.get("PUBLIC_URL", "")
 """Where Telegram reaches the cluster's gateways. Without it, Telegram is off."""
 WEBHOOK_KEY = os.environ["OPENCLAW_WEBHOOK_KEY"] if PUBLIC_URL else ""
@@ -31,8 +45,19 @@ POLL_S = 2.5
 """OpenClaw may be asked whether it is idle 30 times a minute."""
 POLLS_MAX = 24
 
+START_S_MAX = 180
+CONFIG = "/workspace/.openclaw/openclaw.json"
+ACCEPTED_CONFIG = f"{CONFIG}.accepted"
+"""A copy of the configuration as it was at the last start."""
+REJECTED_CONFIG = f"{CONFIG}.invalid"
+APPLIED_SETTINGS = f"{CONFIG}.operator"
+"""The version and the operator's settings at the last start."""
+REPLACED_SETTINGS = ("gateway", "models.providers.fleet")
+"""The sections to which a user can add nothing, because that could cut OpenClaw off from the app or the model."""
+FULL_TEXT = "My storage is full, so I could not keep this message. Please ask me to delete some files."
+
 ENVIRONMENT = {
-    "OPENCLAW_CONFIG_PATH": "/tmp/openclaw.json",  # /tmp is not stored.
+    "OPENCLAW_CHILD_OOM_SCORE_ADJ": "0",  # /proc can be read-only, and each shell command would then print an error.
     "OPENCLAW_STATE_DIR": "/workspace/.openclaw",  # Cron jobs are keyed by this path.
     "OPENCLAW_NO_RESPAWN": "1",
     "OPENCLAW_DISABLE_BONJOUR": "1",
@@ -44,12 +69,13 @@ MODEL_APIS = {"openai": "openai-responses", "openai-chat": "openai-completions",
 app = App()
 claw = app.resident(
     "openclaw",
-    command=["openclaw", "gateway"],
+    command=[DIRECTORY + "/{version}/bin/openclaw", "gateway"],
+    version=VERSION,
     port=18789,
     ready="/startupz",  # /readyz would fail for as long as Telegram does.
     memory_mb=2048,
     idle_s=600,
-    start_timeout_s=180,
+    start_timeout_s=START_S_MAX,
 )
 
 
@@ -57,7 +83,9 @@ claw = app.resident(
 async def configure(setup: ResidentSetup) -> dict[str, str]:
     """Write OpenClaw's configuration. It names variables in place of secrets, because OpenClaw stores parts of it."""
     config = configuration(setup.model.base_url, setup.model.models[0], setup.model.api)
-    variables = dict(ENVIRONMENT)
+    search_path = (await setup.workspace.run(["printenv", "PATH"])).stdout.strip()
+    # The agent runs `openclaw` too, and no other version may open its files.
+    variables = ENVIRONMENT | {"PATH": f"{DIRECTORY}/{setup.version}/bin:{search_path}"}
     token, owner = await setup.secret("telegram_token"), await setup.secret("telegram_user_id")
     if PUBLIC_URL and token and owner:
         query = webhook_query(setup.user, token, owner)
@@ -74,8 +102,56 @@ async def configure(setup: ResidentSetup) -> dict[str, str]:
         }
         config["commands"] = {"ownerAllowFrom": [f"telegram:{owner}"]}
         config["agents"]["defaults"]["heartbeat"]["every"] = "30m"
-    await setup.workspace.run(["tee", ENVIRONMENT["OPENCLAW_CONFIG_PATH"]], stdin=json.dumps(config))
+    await write_configuration(setup, config, variables | setup.model.environment)
     return variables
+
+
+async def write_configuration(setup: ResidentSetup, config: dict[str, Any], variables: dict[str, str]) -> None:
+    """Put the operator's settings into the user's file, which OpenClaw changes when the user asks it to."""
+    workspace = setup.workspace
+
+    async def read(path: str) -> str:
+        return (await workspace.run(["cat", path])).stdout
+
+    settings = json.dumps([setup.version, config])
+    current = await read(CONFIG)
+    if not current:
+        await workspace.write(CONFIG, json.dumps(config))
+    elif current != await read(ACCEPTED_CONFIG) or settings != await read(APPLIED_SETTINGS):  # A merge takes seconds.
+        await merge_configuration(setup, config, variables)
+    await workspace.run(["cp", CONFIG, ACCEPTED_CONFIG])
+    await workspace.write(APPLIED_SETTINGS, settings)
+
+
+async def merge_configuration(setup: ResidentSetup, config: dict[str, Any], variables: dict[str, str]) -> None:
+    """Have OpenClaw merge the operator's settings into the user's. If those are invalid, keep as many as possible."""
+    patch = {"commands": {"ownerAllowFrom": None}, **config}  # None deletes what a former Telegram bot has left.
+    patch["channels"] = {"telegram": None, **config["channels"]}
+    replaced = [*REPLACED_SETTINGS, *(f"channels.{name}" for name in config["channels"])]
+    merge = ["openclaw", "config", "patch", "--stdin", *(f"--replace-path={path}" for path in replaced)]
+    repairs = [
+        ["openclaw", "doctor", "--fix", "--non-interactive"],  # It also converts the settings of an older version.
+        ["cp", ACCEPTED_CONFIG, CONFIG],
+        ["rm", "-f", CONFIG],
+    ]
+
+    async def run(command: list[str], stdin: str = "") -> RunResult:
+        result = await setup.workspace.run(command, stdin=stdin, env=variables, timeout_s=START_S_MAX)
+        if result.exit_status < 0:  # That says nothing about the user's settings.
+            raise RuntimeError(f"{' '.join(command[:3])} was killed, for its time or its memory")
+        return result
+
+    result = await run(merge, json.dumps(patch))
+    if result.exit_status:
+        logging.warning("the user's settings are invalid, and are saved as %s: %s", REJECTED_CONFIG, result.stderr)
+        await run(["cp", CONFIG, REJECTED_CONFIG])
+    while result.exit_status and repairs:
+        await run(repairs.pop(0))
+        result = await run(merge, json.dumps(patch))
+    if result.exit_status:  # A failed start stores nothing, so the user's file stays as it was.
+        raise RuntimeError(
+            f"OpenClaw {setup.version} is missing, or refuses this app's settings: {result.stderr}"
+        )
 
 
 def configuration(base_url: str, model: str, api: str) -> dict[str, Any]:
@@ -98,6 +174,7 @@ def configuration(base_url: str, model: str, api: str) -> dict[str, Any]:
         "agents": {"defaults": {"model": {"primary": f"fleet/{model}"}, "heartbeat": {"every": "0m"}}},
         "channels": {},
         "memory": {"search": {"provider": "none"}},  # By keywords, which needs no embedding model.
+        "skills": {"load": {"extraDirs": [f"{DIRECTORY}/skills"]}},
         "tools": {"web": {"fetch": {"useTrustedEnvProxy": True}}},  # The sandbox has no DNS.
         "update": {"checkOnStart": False},
     }
@@ -109,9 +186,11 @@ async def chat(ctx: Context, message: str) -> str:
     session = f"thread-{ctx.thread.id.encode().hex()}" if ctx.thread else "main"  # Its keys ignore case.
 
     async def relay(http: httpx.AsyncClient) -> str:
-        body = {"model": "openclaw", "stream": True, "messages": [{"role": "user", "content": message}]}
+        body = {"model": "openclaw/main", "stream": True, "messages": [{"role": "user", "content": message}]}
         headers, text = {"x-openclaw-session-key": f"agent:main:{session}"}, ""
         async with http.stream("POST", "/v1/chat/completions", json=body, headers=headers) as response:
+            if response.is_client_error:
+                raise PermanentError(f"OpenClaw refused the message: {(await response.aread()).decode()}")
             async for line in response.raise_for_status().aiter_lines():
                 chunk = json.loads(line.removeprefix("data:")) if line.startswith("data: {") else {}
                 if "error" in chunk:  # OpenClaw has already retried. The cluster still waits out an outage or a quota.
@@ -121,7 +200,11 @@ async def chat(ctx: Context, message: str) -> str:
                     text += delta
         return text
 
-    return await claw.turn(ctx, relay)
+    try:
+        return await claw.turn(ctx, relay)
+    except WorkspaceTooLarge as error:
+        logging.warning("%s", error)
+        raise UserFacingError(FULL_TEXT, code="storage_full") from None
 
 
 @claw.before_sleep

@@ -83,16 +83,15 @@ def test_openclaw(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The scripted model is asked about the dog with the earlier turns in its prompt."""
     start, chat = blocks("frameworks/openclaw.md", "OpenClaw as a fleet")
     assert f"openclaw@{openclaw.VERSION}" in start
-    path = search_path(home / "npm/bin/openclaw", node := require_program(openclaw.NODE))
+    start = start.replace("/usr/local/lib/openclaw", str(home / "npm"))
+    path = search_path(node := require_program(openclaw.NODE))
     monkeypatch.setenv("CLUSTER__SANDBOX__READ_ONLY_PATHS", json.dumps([str(home / "npm"), str(node.parents[1])]))
     # At OpenAI's own address, the default name means the Responses API. At the stand-in's it needs the prefix.
     monkeypatch.setenv("CLUSTER__LLM__MODEL", f"openai:{LlmSettings().model}")
     (app := home / "app").mkdir()
     with scripted_model() as model:
         model.choose = lambda _: ("model", "Noted.")  # OpenClaw rejects an echo of its own context.
-        terminal = Terminal.local(
-            app, OPENCLAW_HOME=home, PATH=path, npm_config_prefix=home / "npm", **model.environment
-        )
+        terminal = Terminal.local(app, OPENCLAW_HOME=home, PATH=path, CLAW_DIRECTORY=home / "npm", **model.environment)
         for times in (1, 2):
             with terminal.running(start, READY, INSTALL_S):
                 terminal.run(chat)

@@ -4,8 +4,10 @@ A start takes most of a minute, so the tests share one user. The last one leaves
 """
 
 import json
+import os
 import re
 import shutil
+import uuid
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -18,6 +20,7 @@ import pytest
 from coordinator.client import TaskFailed, records
 from coordinator.common.config.sdk import SandboxSettings
 from coordinator.common.config.settings import ClusterConfig
+from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.servers.messaging import BOT_TOKEN, BotApi, post
 from tests.support.servers.scripted_model import TOKENS, Json, Reply, call
@@ -25,7 +28,7 @@ from tests.support.threads import Chats, chat_cluster
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev import openclaw
 from worker_agent.examples.models import ANTHROPIC_MODEL, OPENAI_MODEL
-from worker_agent.examples.openclaw import SECRET_HEADER, WAKE_EARLY
+from worker_agent.examples.openclaw import CONFIG, FULL_TEXT, REJECTED_CONFIG, SECRET_HEADER, WAKE_EARLY
 from worker_agent.testing import ModelRequest, StandInModel
 
 pytestmark = [pytest.mark.models, pytest.mark.timeout(20 * WAIT_S)]  # The first run downloads 650 MB.
@@ -33,13 +36,26 @@ pytestmark = [pytest.mark.models, pytest.mark.timeout(20 * WAIT_S)]  # The first
 WAKE_S = 4 * WAIT_S
 PUBLIC_URL = "https://claw.example"
 OWNER, STRANGER = 7, 8
+SKILL = "---\nname: expenses\ndescription: File an expense report\n---\nAsk for the receipt.\n"
+APP_MODULE = """
+import os
+os.environ["CLAW_VERSION"] = "{version}"
+from worker_agent.examples.openclaw import app
+"""
 
 
 def choose(request: ModelRequest) -> tuple[str, Reply]:
-    """Answer "say:WORD" with the word in capitals, at the place WORD, and "at:TIME" with a new cron job."""
+    """Answer "say:WORD" with the word in capitals, at the place WORD, and "at:TIME" with a new cron job.
+
+    Answer "shell<COMMAND>" with that command's output.
+    """
     sent = request.body["messages"]
     messages = [each for each in sent if "BEGIN_OPENCLAW_INTERNAL_CONTEXT" not in str(each["content"])[:80]]
     text = str([each for each in messages if each["role"] == "user"][-1]["content"])
+    if command := re.search(r"shell<(.*)>", text):
+        if messages[-1]["role"] == "tool":
+            return "shell", f"Output: {messages[-1]['content']}"
+        return "shell", [{**call("exec", command=command[1], yieldMs=120_000), "id": f"call{uuid.uuid4().hex}"}]
     if "Ring the bell" in text:
         return "bell", "Ring."
     if not (orders := re.findall(r"(say|at):(\w[\w:+-]*)", text)):
@@ -68,7 +84,8 @@ def chats(tmp_path_factory: pytest.TempPathFactory, bubblewrap: None, bot: BotAp
         return replace(config, llm=replace(config.llm, model="scripted"), sandbox=sandbox)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PATH", openclaw.search_path())
+        for name, value in openclaw.install().items():
+            patch.setenv(name, value)
         patch.setenv("PUBLIC_URL", PUBLIC_URL)
         patch.setenv("OPENCLAW_WEBHOOK_KEY", "the operator's key")
         patch.setenv("TELEGRAM_API_URL", f"http://{address}")
@@ -180,6 +197,46 @@ def test_each_message_is_remembered_once_after_the_worker_and_its_disk_are_lost(
     ]
 
 
+def shell(chats: Chats, command: str) -> str:
+    """Have the agent run a command, and return its output."""
+    turn = chats.cluster.client().threads.post("chat", f"shell<{command}>", user="ann", thread=uuid.uuid4().hex)
+    return str(turn.result(WAKE_S)).removeprefix("Output:").strip()
+
+
+def on_files(chats: Chats, script: str) -> str:
+    """Put the program to sleep, and run a script on its files."""
+    result = chats.cluster.client().residents.run("openclaw", ["sh", "-c", script], user="ann")
+    assert result.exit_status == 0, result.stderr
+    return result.stdout
+
+
+def stored_config(chats: Chats) -> Any:
+    return json.loads(on_files(chats, f"cat {CONFIG}"))
+
+
+def test_a_shell_result_has_only_the_commands_output(chats: Chats) -> None:
+    assert shell(chats, "echo hello") == "hello"
+
+
+def test_a_users_settings_and_second_agent_outlast_a_start(chats: Chats, bot: BotApi) -> None:
+    """The operator's settings win, and the main agent goes on answering in threads and on Telegram."""
+    shell(chats, "openclaw config set agents.defaults.userTimezone Asia/Tokyo")
+    shell(chats, "openclaw agents add work --non-interactive --workspace /workspace/work")
+    assert say(chats, "still", "settings").result(WAKE_S) == "You said STILL to me."
+    config = stored_config(chats)
+    config["gateway"]["port"] = 1234
+    config["channels"]["telegram"]["allowFrom"].append(str(STRANGER))
+    on_files(chats, f"cat > {CONFIG} <<'END'\n// This comment is valid JSON5.\n{json.dumps(config)}\nEND")
+
+    deliver(chats, bot, bot.message(OWNER, "say:again"))
+    while "AGAIN" not in bot.next(OWNER, WAIT_S).text:
+        pass
+    config = stored_config(chats)
+    assert (config["agents"]["defaults"]["userTimezone"], "work" in config["agents"]["entries"]) == ("Asia/Tokyo", True)
+    assert config["channels"]["telegram"]["allowFrom"] == [str(OWNER)]
+    assert not on_files(chats, f"grep -rlF -e {BOT_TOKEN} -e {bot.webhook_secret} .; true")
+
+
 def test_an_error_inside_the_stream_fails_the_turn(chats: Chats) -> None:
     """OpenClaw has answered with status 200 before the model refuses."""
     chats.model.fail("refused", 400)
@@ -198,10 +255,73 @@ def test_it_uses_the_api_of_the_model(
         return replace(config, llm=replace(config.llm, model=name), sandbox=sandbox)
 
     with StandInModel(default="Hello from the model.") as model:
-        for variable, value in (model.environment | {"PATH": openclaw.search_path()}).items():
+        for variable, value in (model.environment | openclaw.install()).items():
             monkeypatch.setenv(variable, value)
         with app_cluster(tmp_path, "worker_agent.examples.openclaw:app", workers=1, change=change) as cluster:
             for _ in range(2):
                 turn = cluster.client().threads.post("chat", "hi", user="ann", thread="a")
                 assert turn.result(WAKE_S) == "Hello from the model."
     assert ({each.api for each in model.requests}, model.refusals) == ({api}, [])
+
+
+@pytest.fixture(scope="module")
+def older(tmp_path_factory: pytest.TempPathFactory, bubblewrap: None) -> Iterator[Chats]:
+    """A worker on the older of two versions, with a shared skill and a small limit on files."""
+    directory, installed = tmp_path_factory.mktemp("older"), tmp_path_factory.mktemp("installed")
+    for version in (openclaw.OLDER_VERSION, openclaw.VERSION):
+        variables = openclaw.install(version)
+        (installed / version).symlink_to(Path(variables["CLAW_DIRECTORY"], version))
+    (installed / "skills/expenses").mkdir(parents=True)
+    (installed / "skills/expenses/SKILL.md").write_text(SKILL)
+    (directory / "claw.py").write_text(APP_MODULE.format(version=openclaw.OLDER_VERSION))
+
+    def change(config: ClusterConfig) -> ClusterConfig:
+        return replace(
+            config,
+            llm=replace(config.llm, model="scripted"),
+            sandbox=SandboxSettings(read_only_paths=(str(installed), *openclaw.directories())),
+            workspace=replace(config.workspace, bytes_max=50 << 20),
+        )
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in (variables | {"CLAW_DIRECTORY": str(installed), "PUBLIC_URL": ""}).items():
+            patch.setenv(name, value)
+        with chat_cluster(directory, "claw:app", workers=1, change=change) as running:
+            running.model.choose = choose
+            yield running
+
+
+def deploy(chats: Chats, version: str) -> None:
+    (chats.cluster.directory / "claw.py").write_text(APP_MODULE.format(version=version))
+    clusterctl(chats.cluster, "releases reload --grace 0")
+    wait_until(lambda: chats.cluster.client().residents.get("openclaw", user="ann").state == "asleep", "it sleeps")
+
+
+def test_a_user_keeps_their_history_and_settings_through_an_upgrade_and_a_rollback(older: Chats) -> None:
+    assert say(older, "before", "upgrade").result(WAKE_S) == "You said BEFORE to me."
+    output = shell(older, "openclaw config set agents.defaults.userTimezone Asia/Tokyo; openclaw --version")
+    assert openclaw.OLDER_VERSION in output
+    for version in (openclaw.VERSION, openclaw.OLDER_VERSION):
+        deploy(older, version)
+        assert openclaw.VERSION in shell(older, "openclaw --version")
+    say(older, "after", "upgrade").result(WAKE_S)
+    assert "say:before" in json.dumps(older.model.requests[-1])
+    assert "Asia/Tokyo" in shell(older, f"cat {CONFIG}")
+
+
+def test_a_shared_skill_is_offered_and_cannot_be_changed(older: Chats) -> None:
+    assert "Read-only" in shell(older, f"touch {os.environ['CLAW_DIRECTORY']}/skills/expenses/SKILL.md")
+    assert "File an expense report" in json.dumps(older.model.requests[-1])
+
+
+def test_a_full_user_is_told_and_the_message_is_undone(older: Chats) -> None:
+    with pytest.raises(TaskFailed, match=FULL_TEXT):
+        shell(older, "truncate -s 60M large")
+    assert "No such file" in shell(older, "ls large")
+
+
+@pytest.mark.parametrize("damage", ["echo '{broken' >", "sed -i '1s/{/{\"unknown\": 1,/'"])
+def test_an_invalid_file_locks_nobody_out_and_loses_no_earlier_setting(older: Chats, damage: str) -> None:
+    shell(older, "openclaw config set agents.defaults.userTimezone Europe/Oslo")
+    on_files(older, f"rm -f {REJECTED_CONFIG}; {damage} {CONFIG}")
+    assert "Europe/Oslo" in shell(older, f"ls {REJECTED_CONFIG} && grep userTimezone {CONFIG}")
