@@ -145,13 +145,12 @@ async def merge_configuration(setup: ResidentSetup, config: dict[str, Any], vari
     if result.exit_status:
         logging.warning("the user's settings are invalid, and are saved as %s: %s", REJECTED_CONFIG, result.stderr)
         await run(["cp", CONFIG, REJECTED_CONFIG])
+        await run(["rm", "-f", f"{CONFIG}.last-good"])  # The doctor would go back to it, instead of repairing the file.
     while result.exit_status and repairs:
         await run(repairs.pop(0))
         result = await run(merge, json.dumps(patch))
     if result.exit_status:  # A failed start stores nothing, so the user's file stays as it was.
-        raise RuntimeError(
-            f"OpenClaw {setup.version} is missing, or refuses this app's settings: {result.stderr}"
-        )
+        raise RuntimeError(f"OpenClaw {setup.version} is missing, or refuses this app's settings: {result.stderr}")
 
 
 def configuration(base_url: str, model: str, api: str) -> dict[str, Any]:

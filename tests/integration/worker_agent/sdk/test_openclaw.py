@@ -225,6 +225,7 @@ def test_a_users_settings_and_second_agent_outlast_a_start(chats: Chats, bot: Bo
     assert say(chats, "still", "settings").result(WAKE_S) == "You said STILL to me."
     config = stored_config(chats)
     config["gateway"]["port"] = 1234
+    del config["bindings"]  # As for a user who has added the agent before the bot.
     config["channels"]["telegram"]["allowFrom"].append(str(STRANGER))
     on_files(chats, f"cat > {CONFIG} <<'END'\n// This comment is valid JSON5.\n{json.dumps(config)}\nEND")
 
@@ -320,8 +321,8 @@ def test_a_full_user_is_told_and_the_message_is_undone(older: Chats) -> None:
     assert "No such file" in shell(older, "ls large")
 
 
-@pytest.mark.parametrize("damage", ["echo '{broken' >", "sed -i '1s/{/{\"unknown\": 1,/'"])
-def test_an_invalid_file_locks_nobody_out_and_loses_no_earlier_setting(older: Chats, damage: str) -> None:
+def test_an_invalid_file_is_repaired_or_else_replaced_by_that_of_the_last_start(older: Chats) -> None:
     shell(older, "openclaw config set agents.defaults.userTimezone Europe/Oslo")
-    on_files(older, f"rm -f {REJECTED_CONFIG}; {damage} {CONFIG}")
-    assert "Europe/Oslo" in shell(older, f"ls {REJECTED_CONFIG} && grep userTimezone {CONFIG}")
+    for damage in ("sed -i '1s/{/{nonsense: 1,/'", "echo '{nonsense' >"):
+        on_files(older, f"rm -f {REJECTED_CONFIG}; {damage} {CONFIG}")
+        assert "Europe/Oslo" in shell(older, f"grep nonsense {REJECTED_CONFIG} && grep userTimezone {CONFIG}")
