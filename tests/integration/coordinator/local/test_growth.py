@@ -326,8 +326,8 @@ def _addresses(directory: Path) -> None:
         second.wait_serving()
         second.kill()
         # A member cannot tell a late network from a new address, so only the operator's --host leads to erasing it.
-        for host in (None, "10.9.0.22"):
-            _change_address(2, host)
+        for address in (None, "10.9.0.22"):
+            _change_address(2, address)
             second.start()
             said = second.wait_exit(1)
             assert "If the network is still starting" in said
