@@ -30,7 +30,7 @@ from worker_agent.runtime.browser.pool import BrowserPool
 from worker_agent.runtime.cache.tiered import TieredCache
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.llm.metered_http.intercept import meter_clients
-from worker_agent.runtime.llm.outages import find_outage
+from worker_agent.runtime.llm.outages import find_outage, is_transient
 from worker_agent.runtime.locations import locate_definition, locate_raise
 from worker_agent.runtime.logs import warn_in_task_log
 from worker_agent.runtime.metering import cutoffs
@@ -40,7 +40,13 @@ from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.metering.stopped import StoppedCalls
 from worker_agent.runtime.replay.branches import attempt_tasks, create_task
 from worker_agent.runtime.replay.calls import Replay
-from worker_agent.runtime.replay.entries.failures import explain_replayed, original_of
+from worker_agent.runtime.replay.entries.failures import (
+    explain_replayed,
+    has_final_cause,
+    is_final,
+    mark_final,
+    original_of,
+)
 from worker_agent.runtime.replay.inbox import Inbox
 from worker_agent.runtime.replay.matching import Inspector
 from worker_agent.runtime.replay.timeouts import track_timeouts
@@ -273,6 +279,7 @@ class Runner:
                 explain_replayed(error)
                 if refusal := _wrapped_refusal(error):
                     raise refusal from None
+                await _settle_final_failure(replay, error)
                 raise
             replay.branches.raise_if_unwound()
             replay.waits.close()
@@ -339,6 +346,17 @@ async def _answer_refused(context: Context, handler: Handler, reply: str) -> str
     await Internals(context).replay.finish()
     # A typed caller could not decode a text as the result of a handler that returns nothing.
     return encode(None if handler.returns_nothing else reply, "the guard's reply")
+
+
+async def _settle_final_failure(replay: Replay, error: BaseException) -> None:
+    """Make an error that comes from an agent's run fail the task, unless the handler asks for a retry."""
+    if not isinstance(error, Exception) or not has_final_cause(error):
+        return
+    if not is_transient(error):
+        mark_final(error)
+        await replay.release_final_failures()  # For a redrive.
+    elif error.__cause__ and is_final(error.__cause__):  # As in `raise Outage(...) from error`.
+        await replay.release_final_failures()
 
 
 def _wrapped_refusal(error: BaseException) -> BaseException | None:

@@ -7,7 +7,6 @@ import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
-from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.invisible import reveal_in_json
 from worker_agent.common.conversation.tool_results import UNANSWERED
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, TurnLog
@@ -84,19 +83,6 @@ def tool_step(name: str, options: Mapping[str, Any], *, is_approved: bool) -> St
     """Return the step of a tool call. One yes allows one run, unless the tool declares that it may be repeated."""
     defaults: dict[str, Any] = {"at_most_once": is_approved and not options.get("retries")}
     return Step(name, **{**defaults, **options})
-
-
-def report_unknown_outcome(ctx: Context, tool: str, error: BaseException) -> str:
-    """Log the exception of a tool that must not run twice, and return what the model is told.
-
-    The tool may have paid before it raised. A model that read of a failure would offer to pay again.
-    """
-    internals = Internals(ctx)
-    internals.replay.check()  # An error that ends the attempt is no result.
-    if isinstance(error, InvalidRequest) and internals.resources.settings.is_development:
-        internals.replay.fail(error)  # The code is wrong, and its author would miss that in a task that succeeds.
-    ctx.log.error("tool %s raised and must not run twice, so its outcome is unknown", tool, exc_info=error)
-    return OUTCOME_UNKNOWN
 
 
 async def ask_page(ctx: Context, call: ToolCall, *, turn: TurnLog | None = None) -> str:

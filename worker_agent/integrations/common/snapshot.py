@@ -22,8 +22,8 @@ import dataclasses
 import inspect
 import math
 import sys
-from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -232,64 +232,10 @@ def apply(root: object, change: Change) -> None:
     elif is_in_place and isinstance(old, list | deque | bytearray):
         old.clear()
         old.extend(value)
-    else:
-        _put(owner, slot[-1], value)
-
-
-def restore(before: Snapshot, slots: Iterable[Slot]) -> None:
-    """Give some slots the values that they had in a snapshot. Every container keeps its identity.
-
-    A slot that holds a resource is left alone, because the earlier one may have been closed.
-    """
-    root = before[()]
-    children = defaultdict[tuple[Any, ...], dict[Any, Any]](dict)
-    first_paths: dict[int, tuple[Any, ...]] = {}  # A snapshot has an object's contents only under its first path.
-    for path, value in before.items():
-        first_paths.setdefault(id(value), path)
-        if path:
-            children[path[:-1]][path[-1]] = value
-
-    for slot in slots:
-        values = [each for each in (before.get(slot, _MISSING), _value_at(root, slot)) if each is not _MISSING]
-        if not holds_only_data(values):
-            continue
-        if slot:
-            _put(before[slot[:-1]], slot[-1], before.get(slot, _MISSING))
-        for path in first_paths.values():
-            if path[: len(slot)] == slot:
-                _refill(before[path], children[path])
-
-
-def _refill(value: object, children: dict[Any, Any]) -> None:
-    """Give a container or an object the contents that a snapshot has for it."""
-    if isinstance(value, set):
-        value.clear()
-        value.update(children[0])
-    elif isinstance(value, bytearray):
-        value[:] = children[0]
-    elif isinstance(value, dict):
-        value.clear()
-        for key, each in children.items():  # A Counter's `update` would add.
-            value[key] = each
-    elif isinstance(value, list | deque):
-        value.clear()
-        value.extend(children.values())
-    elif _IS_DATA in children:
-        current = _recorded_fields(value, is_root=False, is_only_data=bool(children[_IS_DATA]))
-        for name in (current.keys() | children.keys()) - {_IS_DATA}:
-            _put(value, name, children.get(name, _MISSING))
-
-
-def _put(owner: Any, name: str, value: object) -> None:
-    """Set an attribute or a key, or remove it if `value` is `_MISSING`."""
-    if _child(owner, name) is value:  # The owner may be frozen.
-        return
-    if value is _MISSING:
-        _remove(owner, name)
     elif isinstance(owner, dict):
-        owner[name] = value
-    else:
-        setattr(owner, name, value)
+        owner[slot[-1]] = value
+    elif old is not value:  # The owner may be frozen.
+        setattr(owner, slot[-1], value)
 
 
 def unfillable_slot(root: object) -> Slot | None:

@@ -106,6 +106,7 @@ class StreamedRun:
         agent = self._agent
         start: Any = opening.input
         options = self._options | {"session": session}
+        failing_once = Adapter(self._ctx).failing_once
         try:
             if session:
                 agent = await session._begin(current, agent, opening.stored_items)
@@ -119,14 +120,15 @@ class StreamedRun:
                 # Disable tracing in a replay, because the attempt that began this part has uploaded its trace.
                 current.config = replace(config, tracing_disabled=config.tracing_disabled or not token.is_new)
                 options["run_config"] = current.config
-                with steps.setting(current_call, current), steps.setting(steps.is_in_agent_run, True):
+                with steps.setting(current_call, current), steps.setting(steps.is_in_agent_run, True), failing_once():
                     if current.stream is not False or has_reader:
                         self._result = current.result = Runner.run_streamed(agent, start, **options)
                     else:
                         self._result = await Runner.run(agent, start, **options)
                 if current.result:
-                    async for event in current.result.stream_events():
-                        yield event
+                    with failing_once():
+                        async for event in current.result.stream_events():
+                            yield event
                 if not self._result.interruptions:
                     break
                 start = self._result.to_state()

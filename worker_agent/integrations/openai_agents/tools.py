@@ -22,7 +22,7 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX
 from worker_agent.errors import Outage, OutcomeUnknown, StepTimeout
 from worker_agent.integrations.common import steps
-from worker_agent.integrations.common.approvals import ask_page, report_unknown_outcome, tool_step
+from worker_agent.integrations.common.approvals import ask_page, tool_step
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Json
 from worker_agent.integrations.common.shell import make_shell
 from worker_agent.integrations.common.transcript import FAILED
@@ -228,14 +228,7 @@ class _Invocation:
             return _FunctionToolInvocationResult(text, True)
 
     async def _invoke_and_record(self) -> list[Any]:
-        try:
-            result = await self._invoke()
-        except Exception as error:
-            if not self._inner.runs_once:
-                raise
-            # With a result, the step also records the tool's changes to the context.
-            text = report_unknown_outcome(self._current.ctx, self._tool.name, error)
-            result = _FunctionToolInvocationResult(text, True)
+        result = await self._invoke()
         output_json, is_typed = _store_output(self._tool, result.output)
         outcome = _Outcome(
             output_json=output_json,
@@ -272,14 +265,18 @@ class _Invocation:
 async def _format_tool_error(*, function_tool: FunctionTool, context: Any, error: BaseException) -> str | None:
     """Return what the model is told about a tool's error, or None to leave the error to the tool's step."""
     current = current_call.get()
-    if current:
-        if _is_outage(function_tool, error) or getattr(function_tool, _OPTIONS, {}).get("retries"):
-            return None
-        has_invalid_arguments = isinstance(error, agents.ModelBehaviorError)
-        if current.runs_once and _has_default_error_text(function_tool) and not has_invalid_arguments:
-            return None
-        current.has_failed = True
-    return await format_tool_error(function_tool=function_tool, context=context, error=error)
+    if not current:
+        return await format_tool_error(function_tool=function_tool, context=context, error=error)
+    has_retries = getattr(function_tool, _OPTIONS, {}).get("retries")
+    if not current.runs_once and (has_retries or _is_outage(function_tool, error)):
+        return None
+    current.has_failed = True
+    text = await format_tool_error(function_tool=function_tool, context=context, error=error)
+    has_invalid_arguments = isinstance(error, agents.ModelBehaviorError)
+    if current.runs_once and _has_default_error_text(function_tool) and not has_invalid_arguments:
+        current.ctx.log.error("tool %s raised, so its outcome is unknown", function_tool.name, exc_info=error)
+        return OUTCOME_UNKNOWN  # The SDK's own text says "Please try again", but the tool may have paid.
+    return text
 
 
 async def _see_mcp_result(**call: Any) -> Any:

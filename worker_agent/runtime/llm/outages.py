@@ -13,7 +13,8 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any, TypeAlias
 
-from coordinator.common.model.errors import Forbidden, InvalidRequest
+from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest
+from coordinator.common.rpc.retry import may_retry
 from worker_agent.common.model_errors import (
     ModelError,
     ModelOutage,
@@ -47,6 +48,15 @@ def find_outage(error: BaseException) -> Outage | None:
     if isinstance(meaning, StepOutage):
         return meaning.outage
     return meaning if isinstance(meaning, Outage) else None
+
+
+def is_transient(error: BaseException) -> bool:
+    """Return whether the app has asked for a retry, or the error is a passing one of a provider or of the cluster."""
+    meaning = classify(error)
+    if meaning is not None:
+        return not isinstance(meaning, ModelRefusal)
+    is_cluster_unavailable = isinstance(error, CoordinatorError) and may_retry(error)
+    return (isinstance(error, RetryAfter) or is_cluster_unavailable) and not is_replayed(error)
 
 
 def classify(error: BaseException | None, seen: tuple[BaseException, ...] = ()) -> Meaning:

@@ -21,7 +21,7 @@ import httpx
 import pytest
 from pydantic import BaseModel, PlainSerializer, PlainValidator
 
-from worker_agent.integrations.common.snapshot import apply, changed_slots, describe, restore, snapshot
+from worker_agent.integrations.common.snapshot import apply, changed_slots, describe, snapshot
 from worker_agent.integrations.common.unrecorded import UnrecordedData
 
 
@@ -284,21 +284,3 @@ def test_recorded_changes_and_the_use_of_clients_are_no_loss() -> None:
     unrecorded = UnrecordedData(snapshot(deps))
     deps.basket._connection = None
     assert not unrecorded.find_change()
-
-
-def test_restoring_undoes_the_changes_to_data_in_place() -> None:
-    """The containers and objects keep their identity, and a resource that was replaced stays replaced."""
-    items = [Profile()]
-    root: dict[str, Any] = {"items": items, "same": items, "tags": {"a"}, "counts": {1: 1}, "gone": 1, "client": open}
-    before = snapshot(root)
-    items[0].name = "Bob"
-    items.append(Profile())
-    root["tags"].add("b")
-    root["counts"][2] = 1
-    del root["gone"]
-    root |= {"new": [], "client": print}
-
-    restore(before, changed_slots(before, snapshot(root, like=before)))
-    assert root == {"items": items, "same": items, "tags": {"a"}, "counts": {1: 1}, "gone": 1, "client": print}
-    assert root["items"] is items
-    assert items == [Profile()]

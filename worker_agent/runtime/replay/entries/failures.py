@@ -31,9 +31,10 @@ PARTS_MAX = 32
 _REPLAYED = "_is_replayed"
 """The attribute that marks a restored exception. Its value is the name of the step that failed, or ""."""
 _RESTARTS = "_restarts_step"
+_FINAL = "_is_final"
 _ORIGINAL = "_original_error"
 """The name of the attribute in which a copy from `copy_failure` holds the original exception."""
-_NOT_STORED = (_REPLAYED, _RESTARTS, _ORIGINAL)
+_NOT_STORED = (_REPLAYED, _RESTARTS, _FINAL, _ORIGINAL)
 _CONTROL_FLOW = "langgraph.errors:GraphBubbleUp"
 """The name of the base class of LangGraph's interrupts and commands, which `copy_failure` does not copy.
 
@@ -45,14 +46,20 @@ _Classes = Mapping[str, type[Exception]]
 
 def store_failure(error: BaseException) -> str:
     """Encode an exception as JSON: its classes, its message, and those arguments and attributes that are small data."""
-    return json.dumps(_describe(error, PARTS_MAX, classes={}), ensure_ascii=False)
+    fields = _describe(error, PARTS_MAX, classes={})
+    if is_final(error):
+        fields["is_final"] = True
+    return json.dumps(fields, ensure_ascii=False)
 
 
 def restore_failure(text: str, step_name: str = "") -> Exception | None:
     """Return a stored exception, as its nearest base class if its own is gone. Return None for a cancellation."""
-    error = _restore(json.loads(text), _exception_classes())
+    fields = json.loads(text)
+    error = _restore(fields, _exception_classes())
     if error is not None:
         vars(error)[_REPLAYED] = step_name
+        if fields.get("is_final"):
+            mark_final(error)
     return error
 
 
@@ -118,11 +125,26 @@ def restarts_step(error: BaseException) -> bool:
     return _RESTARTS in vars(error)
 
 
+def mark_final(error: BaseException) -> None:
+    """Note that an exception comes from an agent's framework, which would not run the failed code again."""
+    vars(error)[_FINAL] = True
+
+
+def is_final(error: BaseException) -> bool:
+    """Return whether `mark_final` has marked an exception, or the original of a copy."""
+    return _FINAL in vars(error) or _FINAL in vars(original_of(error))
+
+
+def has_final_cause(error: BaseException) -> bool:
+    """Return whether an exception is final, holds one that is, or was raised while such a one was being handled."""
+    return any(map(is_final, _with_causes(error)))
+
+
 def explain_replayed(error: BaseException) -> None:
     """Add a note to an error that ends the attempt, if it comes from a failure that no retry can change."""
     for cause in _with_causes(error):
         step_name = vars(cause).get(_REPLAYED)
-        if step_name:
+        if step_name and not is_final(cause):
             error.add_note(
                 f"(step {step_name!r} was not tried again, because a later step has already acted on its failure; "
                 "to retry it, give it retries, or do the cleanup inside that step)"

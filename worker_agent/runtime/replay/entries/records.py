@@ -136,6 +136,11 @@ class CallRecord:
         return not failure["classes"]
 
     @property
+    def is_final_failure(self) -> bool:
+        """Whether the call has raised an exception that no retry may repeat; see `mark_final`."""
+        return self.kind == "failure" and "is_final" in json.loads(self.value)
+
+    @property
     def is_success(self) -> bool:
         """Whether this is an effect or model call that did not fail, and so may have compensated for a failure."""
         return self.kind != "failure" and self.role in ("effect", "model")

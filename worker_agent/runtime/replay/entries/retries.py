@@ -2,6 +2,9 @@
 
 The invariant: a step is never tried again after the handler may have compensated for its failure. So a failure is kept
 if a call that began after it has succeeded, in the same enclosing step or handler.
+
+A *final* failure, that of a framework's tool or graph, is kept too. Only a redrive or the handler may ask for another
+run, so it is kept until the value `FINAL_FAILURES_RELEASED` follows it.
 """
 
 from __future__ import annotations
@@ -13,6 +16,8 @@ import msgspec
 
 from worker_agent.runtime.replay.entries.paths import HANDLER_PATH, depth, enclosing_steps, parent_path
 from worker_agent.runtime.replay.entries.records import AcceptedRequest, CallRecord
+
+FINAL_FAILURES_RELEASED = "final failures released"
 
 
 class Revision(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -63,10 +68,12 @@ def _uncompensated_failures(records: Collection[CallRecord]) -> list[CallRecord]
     last_success_in = _last_successes(records)
     # A replay does not enter a step whose outcome stands, so the failures inside it do not matter.
     settled = {each.path for each in records if each.kind == "step"}
+    released_at = max((each.number for each in records if each.path == FINAL_FAILURES_RELEASED), default=0)
     uncompensated = []
     for failure in sorted(failures, key=lambda each: depth(each.path)):
         may_be_compensated = failure.number <= last_success_in.get(parent_path(failure.path), -1)
-        if may_be_compensated or not settled.isdisjoint(enclosing_steps(failure.path)):
+        is_held = failure.is_final_failure and failure.number > released_at
+        if may_be_compensated or is_held or not settled.isdisjoint(enclosing_steps(failure.path)):
             settled.add(failure.path)
         else:
             uncompensated.append(failure)
