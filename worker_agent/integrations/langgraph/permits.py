@@ -5,7 +5,7 @@ before that code starts with a yes, and code that finds its mark does not start:
 cleared if the code
 
 1. fails before it has got the yes,
-2. stops at another question, for whose answer LangGraph must run it again, or
+2. stops at another question, for whose answer LangGraph must run it again (`Asker` refuses most of these), or
 3. is a node, and journals its work after its last question: it finishes a step or a `@task`, starts a step with
    `at_most_once`, or waits. It is then repeated like any other node, and the journal protects what it has recorded.
 """
