@@ -5,13 +5,17 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
+from uuid import uuid4
 
 from coordinator.common.model.invisible import reveal_in_json
 from worker_agent.common.conversation.tool_results import UNANSWERED
+from worker_agent.errors import UserFacingError
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, TurnLog
-from worker_agent.integrations.common.steps import draw_token, idle
+from worker_agent.integrations.common.steps import idle
 from worker_agent.integrations.common.transcript import ToolCallTracker
+from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.adapter import Adapter, ToolCall
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.internals import Internals
@@ -21,6 +25,8 @@ T = TypeVar("T")
 
 DENIED = "This tool call was not approved."
 """The result text of a denied tool call. It does not say who denied it, since staff or a timeout may have decided."""
+REPEATS_MAX = 3
+"""How often a model may repeat a denied call before its turn ends. LangChain's agents would allow thousands."""
 
 
 class ApprovalRequest(NamedTuple):
@@ -43,6 +49,45 @@ class PendingCall(NamedTuple):
 
 Approver = Callable[[Context, ApprovalRequest], Awaitable[object]]
 """Returns True to approve a call. Anything else denies it. Without a guard, the model gets a string as the reason."""
+
+
+class Denials:
+    """The calls that were answered no in one turn of an agent, so that a model which repeats one asks nobody again.
+
+    A replay learns them at other times than the first attempt did. So record what `find` returns.
+
+    Args:
+        turn_id: Identifies the turn in every attempt. A handler that runs its agent again asks again.
+    """
+
+    def __init__(self, ctx: Context, turn_id: str) -> None:
+        self._replay = Internals(ctx).replay
+        self._turn_id = turn_id
+        self._is_stuck = False
+
+    def add(self, call: object, denial: object) -> None:
+        """Record the answer to a call. Both are JSON values, and `call` has the tool's name and its arguments."""
+        if self._key(call) not in self._replay.journal.values:
+            self._replay.remember(self._key(call), {"denial": denial, "repeats": 0})
+
+    def find(self, call: object) -> Any:
+        """Return the earlier answer to a call that the model has made, or None if it was not denied."""
+        record = self._replay.journal.values.get(self._key(call))
+        if record is None:
+            return None
+        stored = json.loads(record.value)
+        stored["repeats"] += 1
+        self._replay.remember(self._key(call), stored)
+        self._is_stuck |= stored["repeats"] >= REPEATS_MAX
+        return stored["denial"]
+
+    def end_stuck_turn(self) -> None:
+        """Raise UserFacingError if the model keeps repeating a denied call. Call it once that call has its result."""
+        if self._is_stuck:
+            raise UserFacingError("That was not approved, so I have not done it. What would you like instead?")
+
+    def _key(self, call: object) -> str:
+        return f"denied {digest([self._turn_id, call])}"
 
 
 def as_shown(value: object) -> object:
@@ -110,6 +155,7 @@ async def decide(
     *,
     approve: Approver,
     run: str,
+    denials: Denials,
     turn: TurnLog | None,
     transcript: ToolCallTracker | None,
 ) -> list[str | None]:
@@ -118,24 +164,35 @@ async def decide(
     `run` is the random token that identifies the agent's run; see `draw_token`.
     """
 
-    async def ask(request: ApprovalRequest) -> str | None:
-        with Adapter(ctx).acting_for_handler():
-            answer = await approve(ctx, request)
-        if answer is True:
-            return None
+    async def open_request(call: PendingCall) -> Any:
+        """Return a random token for the call's signal, or `{"denial": TEXT}` if the call was denied before."""
+        denial = denials.find([call.tool, call.arguments])
+        return {"denial": denial} if denial else uuid4().hex
+
+    async def ask(call: PendingCall, opened: Any) -> str | None:
+        if isinstance(opened, dict):
+            denial: str = opened["denial"]
+        else:
+            request = ApprovalRequest(f"approval-{opened[:16]}", call.tool, call.arguments, call.call_id)
+            with Adapter(ctx).acting_for_handler():
+                answer = await approve(ctx, request)
+            if answer is True:
+                return None
+            denial = denial_for(ctx, answer)
+            denials.add([call.tool, call.arguments], denial)
         if transcript:  # The reason may be another sender's, and only for the model.
-            await transcript.deny(request.call_id, DENIED)
-        return denial_for(ctx, answer)
+            await transcript.deny(call.call_id, DENIED)
+        return denial
 
     ids = [call.call_id for call in calls]
     if turn:
         await turn.report(dict.fromkeys(ids, UNANSWERED))
-    requests = []
-    for call_id, tool, arguments in calls:
-        token = await draw_token(ctx, "request approval", [run, call_id, tool, arguments])
-        requests.append(ApprovalRequest(f"approval-{token.value[:16]}", tool, arguments, call_id))
+    step = partial(Adapter(ctx).step, "request approval", role="bookkeeping")
+    opened = [await step([run, *call], partial(open_request, call)) for call in calls]
     with idle(ctx):
-        denials = await together(map(ask, requests))
+        decisions = await together(map(ask, calls, opened))
     if turn:  # An approved call is about to run, and may be cut off.
-        await turn.report({call_id: denial or OUTCOME_UNKNOWN for call_id, denial in zip(ids, denials, strict=True)})
-    return denials
+        await turn.report({call_id: denial or OUTCOME_UNKNOWN for call_id, denial in zip(ids, decisions, strict=True)})
+    if all(decisions):
+        denials.end_stuck_turn()
+    return decisions

@@ -78,6 +78,7 @@ class NodeRun:
         # LangGraph is starting a node's error handler, or a node has caught its subgraph's error.
         if self._run.refusal:
             raise self._run.refusal
+        self._run.denials.end_stuck_turn()
         repeat_if_unanswered(self._run, self._task.id)
 
     async def _take_answers(self) -> None:

@@ -15,7 +15,7 @@ from pydantic_core import to_jsonable_python
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.common import snapshot, steps
-from worker_agent.integrations.common.approvals import Approver, PendingCall, ask_caller, decide
+from worker_agent.integrations.common.approvals import Approver, Denials, PendingCall, ask_caller, decide
 from worker_agent.integrations.common.history import Json
 from worker_agent.integrations.common.swaps import SwapCheck
 from worker_agent.integrations.common.transcript import ToolCallTracker
@@ -106,6 +106,7 @@ class StreamedRun:
         agent = self._agent
         start: Any = opening.input
         options = self._options | {"session": session}
+        denials: Denials | None = None
         failing_once = Adapter(self._ctx).failing_once
         try:
             if session:
@@ -133,7 +134,8 @@ class StreamedRun:
                     break
                 start = self._result.to_state()
                 options.pop("context", None)  # The state has it, together with the approvals.
-                await self._ask(current, start, self._result.interruptions)
+                denials = denials or Denials(self._ctx, token.value)
+                await self._ask(current, start, denials)
             await self._store_end(current)
             if current.transcript or current.source:
                 await self._end_silence(current)
@@ -189,15 +191,20 @@ class StreamedRun:
         sent = [with_files(self._input, files)] if files and isinstance(self._input, str) else items
         return _Opening(sent, items, session)
 
-    async def _ask(
-        self, current: RunnerCall, state: agents.RunState[Any], items: list[agents.ToolApprovalItem]
-    ) -> None:
+    async def _ask(self, current: RunnerCall, state: agents.RunState[Any], denials: Denials) -> None:
         """Get the decisions on some tool calls, and enter them in the state from which the runner continues."""
+        items: list[agents.ToolApprovalItem] = self._result.interruptions
         calls = [PendingCall(each.call_id or "", each.qualified_name or "", _arguments(each)) for each in items]
-        denials = await decide(
-            self._ctx, calls, approve=self._approve, run=current.token, turn=current.turn, transcript=current.transcript
+        decisions = await decide(
+            self._ctx,
+            calls,
+            approve=self._approve,
+            run=current.token,
+            denials=denials,
+            turn=current.turn,
+            transcript=current.transcript,
         )
-        for item, denial in zip(items, denials, strict=True):
+        for item, denial in zip(items, decisions, strict=True):
             if denial:
                 state.reject(item, rejection_message=denial)
             else:
