@@ -31,7 +31,7 @@ async def refund(order: int) -> str:
     """Refund an order."""
     if not interrupt(f"Refund order {order}?", response_schema=bool):
         return "the refund was not approved"
-    # One yes allows one run. If this raises or is cut off, the model is told that the outcome is unknown.
+    # One yes allows one run. If a crash cuts this off, the model is told that the outcome is unknown.
     return pay_back(order)
 
 

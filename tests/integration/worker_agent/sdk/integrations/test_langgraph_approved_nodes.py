@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any, Literal
 
@@ -142,22 +143,65 @@ async def test_a_retry_goes_on_if_it_cannot_pay_twice(shape: str, policy: Any) -
     assert bank.payments == 1
 
 
-@pytest.mark.parametrize("fails", [False, True])
-async def test_a_node_asks_twice_and_pays_once(fails: bool) -> None:
-    """The step between its questions does not stand for the payment."""
-    bank = Bank()
+async def pay_invoices(action: Callable[[str], Any], answers: list[Any], *, place: str, **metadata: Any) -> None:
+    """Ask about three invoices in one node or tool."""
 
-    async def node(_: Any) -> None:
-        if is_approved("Book?"):
-            await current_context().step("look up", int)
-        if is_approved("Pay?"):
-            bank.pay()
-        if fails:
-            bank.mail()
+    def invoices(_: Any = None) -> None:
+        for name in "ABC":
+            schema = YES_OR_NO if isinstance(answers[0], str) else bool
+            if interrupt(f"Pay {name}?", response_schema=schema) in (True, "yes"):
+                action(name)
 
-    with pytest.raises(OutcomeUnknown) if fails else nullcontext():
-        await finish(one_node(node))
-    assert bank.payments == 1
+    graph = one_node(invoices, metadata=metadata)
+    if place == "tool":
+        graph = build(*calls_tool(lambda: invoices(), metadata=metadata), state=MessagesState)
+    app = App()
+
+    @app.task
+    async def turn() -> None:
+        await durable(graph).ainvoke({"log": [], "messages": []})
+
+    async with AppTester(app) as tester:
+        task_id = await tester.start(turn, user="ann")
+        await answer_all(tester, task_id, lambda question: answers["ABC".index(question[4])])
+        await tester.result(task_id)
+
+
+@pytest.mark.parametrize("answers", [[True, True, False], ["yes", "yes", "no"]])
+@pytest.mark.parametrize("place", ["node", "tool"])
+async def test_a_question_after_a_yes_fails_before_anything_is_repeated(place: str, answers: list[Any]) -> None:
+    paid: list[str] = []
+    with pytest.raises(TaskFailed, match=r"interrupt\('Pay B\?'\) after a yes.*@task.*at_most_once"):
+        await pay_invoices(paid.append, answers, place=place)
+    assert paid == ["A"]
+
+
+@pytest.mark.parametrize(
+    ("place", "answers", "expected"),
+    [("node", [True, True, False], "AB"), ("node", [True, False, True], "AC"), ("tool", [True, True, True], "ABC")],
+)
+async def test_a_node_that_acts_in_a_task_may_ask_again(place: str, answers: list[Any], expected: str) -> None:
+    paid: list[str] = []
+
+    @task
+    def pay(name: str) -> None:
+        paid.append(name)
+
+    await pay_invoices(lambda name: pay(name).result(), answers, place=place)
+    assert paid == list(expected)
+
+
+async def test_a_node_may_ask_again_after_a_no() -> None:
+    paid: list[str] = []
+    await pay_invoices(paid.append, [False, False, True], place="node")
+    assert paid == ["C"]
+
+
+@pytest.mark.parametrize("place", ["node", "tool"])
+async def test_a_node_that_is_safe_to_repeat_may_ask_again(place: str) -> None:
+    approved: set[str] = set()
+    await pay_invoices(approved.add, [True, True, True], place=place, at_most_once=False)
+    assert approved == set("ABC")
 
 
 @pytest.mark.parametrize(("schema", "answer"), [(bool, False), (str, "yes"), (int, 1)])

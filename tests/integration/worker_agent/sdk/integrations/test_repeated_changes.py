@@ -1,4 +1,4 @@
-"""A tool that runs again never changes Pydantic AI's `deps` or the OpenAI Agents SDK's `context` twice."""
+"""What Pydantic AI's `deps` and the OpenAI Agents SDK's `context` hold after a parallel tool has run again."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pydantic_ai
 import pytest
 
 from tests.support.servers.scripted_model import call, script
-from worker_agent import App, Context, Outage, PermanentError
+from worker_agent import App, Context, Outage
 from worker_agent.integrations import openai_agents
 from worker_agent.integrations.pydantic_ai import Durability
 from worker_agent.testing import AppTester
@@ -114,25 +114,28 @@ async def shop(run_agent: RunAgent, lines: str, *, job: str, retries: int) -> li
 @pytest.mark.parametrize(
     ("lines", "expected"),
     [
-        pytest.param("tea adds, tea fails", ["tea"], id="alone"),
         pytest.param("jam looks, tea fails", [], id="no change"),
         pytest.param("jam adds, tea fails", ["jam"], id="the other tool changes it"),
         pytest.param("jam notes, tea notes, jam ends, tea fails", ["jam", "tea"], id="own keys"),
         pytest.param("bag fails, jam adds, tea adds, bag adds", ["jam", "tea", "bag"], id="failure before any change"),
     ],
 )
-async def test_a_retry_goes_on_if_no_change_is_repeated(
+async def test_a_retry_keeps_the_changes_of_the_other_tools(
     run_agent: RunAgent, retries: int, job: str, lines: str, expected: list[str]
 ) -> None:
     """The changes of parallel tools keep their order."""
     assert await shop(run_agent, lines, job=job, retries=retries) == expected
 
 
-@pytest.mark.parametrize(
-    "lines", ["tea adds, jam adds, tea fails", "tea adds, tea fails, jam adds", "tea adds, jam looks, tea fails"]
-)
-async def test_a_retry_fails_with_advice_if_a_change_may_be_repeated(
-    run_agent: RunAgent, retries: int, job: str, lines: str
+async def test_a_failed_try_is_undone_only_by_a_new_attempt(run_agent: RunAgent, retries: int, job: str) -> None:
+    """A step's retry is a loop around the tool. The tester's replay sees the changes of both tries."""
+    expected = ["tea", "tea"] if retries else ["tea"]
+    assert await shop(run_agent, "tea adds, tea fails", job=job, retries=retries) == expected
+
+
+async def test_a_tool_is_not_refused_for_a_change_beside_its_failed_try(
+    run_agent: RunAgent, retries: int, job: str
 ) -> None:
-    with pytest.raises(PermanentError, match=r"act' may have changed (deps|context)\.items twice.*one at a time"):
-        await shop(run_agent, lines, job=job, retries=retries)
+    assert await shop(run_agent, "jam adds, tea fails, bag adds, tea adds", job=job, retries=retries) == [
+        *("jam", "bag", "tea")
+    ]
