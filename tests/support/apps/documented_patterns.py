@@ -102,6 +102,12 @@ async def ask_and_pay(state: MessagesState) -> Any:
     return await acts("pay")(state) if interrupt("Pay?", response_schema=bool) else None
 
 
+async def invoices(state: MessagesState) -> None:
+    for name in ("first", "second"):
+        if interrupt(f"Pay the {name}?", response_schema=bool):
+            await effect(name)
+
+
 def map_reduce() -> Any:
     builder = StateGraph(MessagesState).add_node("mail", acts("mail"))
     for name in ("left", "right"):
@@ -142,6 +148,7 @@ GRAPHS: dict[str, Callable[[], Any]] = {
     "later_node": lambda: ask_then_pay(bool),
     "typed_choice": lambda: ask_then_pay(Literal["approve", "reject"]),
     "same_node": lambda: row(ask_and_pay, acts("mail")),
+    "invoices": lambda: row(invoices),
     "map_reduce": map_reduce,
     "subgraph": lambda: row(row(acts("pay")), acts("mail")),
     "functional": functional,

@@ -214,11 +214,12 @@ async def test_the_middleware_takes_only_its_allowed_decisions(mode: Any) -> Non
         agent = durable(create_agent(ChatOpenAI(model="gpt-4.1"), [pay], middleware=[middleware]))
         return (await agent.ainvoke({"messages": [{"role": "user", "content": message}]}))["messages"][-1].text
 
-    async with AppTester(app, model=StandInModel([ToolCall("pay", {"amount": 500}), "Unsure."])) as tester:
+    async with AppTester(app, model=StandInModel([ToolCall("pay", {"amount": 500})])) as tester:
         await say(tester, "Hi")
         for wrong in (True, 7, {"decisions": []}, answer({"type": "approve"}), answer({"type": "edit"})):
             with pytest.raises(InvalidRequest):
                 await decide(tester, answer=wrong)
         edit = {"type": "edit", "edited_action": {"name": "pay", "args": {"amount": 50}}}
-        assert await decide(tester, answer=answer(edit)) == "Unsure."
+        with pytest.raises(TaskFailed, match="ConnectionError"):
+            await decide(tester, answer=answer(edit))
     assert paid == [50]

@@ -207,3 +207,28 @@ def test_an_outage_and_the_handlers_own_step_are_still_retried(
     turn = cluster.client().threads.post("afterwards", script(job, FIRST, "done"), user=job, thread=pattern)
     assert turn.result(WAIT_S).startswith("done")
     assert model.visits(job) == {"model/0": 1, "first": 1, "model/1": 2, "save": 2}
+
+
+def test_a_second_question_fails_where_langgraph_would_pay_twice(cluster: LocalCluster, model: ScriptedModel) -> None:
+    job = unique_name("job")
+    with pytest.raises(TaskFailed, match="after a yes"):
+        post_and_approve(cluster.client(), "go", job=job, pattern="langgraph.invoices")
+    assert model.visits(job) == {"first": 1}
+
+
+@pytest.mark.parametrize("framework", ["langgraph", "pydantic_ai", "openai_agents"])
+def test_a_model_that_insists_gets_one_question_in_each_turn(
+    cluster: LocalCluster, model: ScriptedModel, framework: str
+) -> None:
+    job = unique_name("job")
+    client = cluster.client()
+    pattern = f"{framework}.approval"
+    turn = client.threads.post("chat", script(job, *[[call("pay")]] * 9), user=job, thread=pattern)
+    wait_until(lambda: turn.get().wait.signals, "it asks")
+    turn.signal(turn.get().wait.signals[0], False)
+    with pytest.raises(TaskFailed, match="That was not approved"):
+        turn.result(WAIT_S)
+    events = client.threads.read(pattern, user=job).events
+    assert Counter(each.type for each in events if each.type in ("approval", "tool")) == {"approval": 1, "tool": 4}
+    assert post_and_approve(client, script("s", [call("pay")], "paid"), job=job, pattern=pattern).startswith("paid")
+    assert model.visits(job)["pay"] == 1
