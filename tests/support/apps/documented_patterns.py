@@ -317,7 +317,8 @@ async def catching(ctx: Context, message: str) -> str:
                 raise RuntimeError("the agent has failed") from None
             case "retry":
                 raise RetryAfter(0.01) from error
-    return (await ctx.llm.chat(json.dumps({"script": ctx.user, "replies": ["Sorry."]}), model="openai:gpt-4o")).text
+    prompt = json.dumps({"script": ctx.user, "replies": ["Sorry."]})
+    return (await ctx.llm.chat([{"role": "user", "content": prompt}], model="openai:gpt-4o")).text
 
 
 @app.task(serial="thread")

@@ -275,7 +275,7 @@ async def _format_tool_error(*, function_tool: FunctionTool, context: Any, error
     has_invalid_arguments = isinstance(error, agents.ModelBehaviorError)
     if current.runs_once and _has_default_error_text(function_tool) and not has_invalid_arguments:
         current.ctx.log.error("tool %s raised, so its outcome is unknown", function_tool.name, exc_info=error)
-        return OUTCOME_UNKNOWN  # The SDK's own text says "Please try again", but the tool may have paid.
+        return OUTCOME_UNKNOWN  # The tool may have paid. A model that read of an error would offer to pay again.
     return text
 
 

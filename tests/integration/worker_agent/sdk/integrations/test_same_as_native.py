@@ -126,9 +126,9 @@ def post_and_approve(client: ClusterClient, message: str, *, job: str, pattern: 
 
 
 def with_safer_words(native: Observed) -> Observed:
-    """Apply the one intended difference: the OpenAI Agents SDK would invite the model to repeat an approved call."""
+    """Apply the one intended difference: the OpenAI Agents SDK would let the model think that nothing was paid."""
     prompts = [
-        [(role, name, OUTCOME_UNKNOWN if "Please try again" in text else text) for role, name, text in prompt]
+        [(role, name, OUTCOME_UNKNOWN if "An error occurred" in text else text) for role, name, text in prompt]
         for prompt in native.prompts
     ]
     return replace(native, prompts=prompts)
