@@ -22,7 +22,7 @@ from langchain_core.tools import tool
 from langgraph.config import get_store, get_stream_writer
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
-from worker_agent import App
+from worker_agent import App, RetryAfter
 from worker_agent.integrations.langgraph import durable
 
 app = App()
@@ -52,7 +52,7 @@ async def beside(state):
 async def broken(state):
     get_stream_writer()("half")
     await get_store().aput(("notes",), "a", {"text": "x" * 2_000_000})
-    raise ValueError(len((await get_store().aget(("notes",), "a")).value["text"]))
+    raise RetryAfter(0.01, str(len((await get_store().aget(("notes",), "a")).value["text"])))
 
 inner = chain(plan=calling("a"), tools=ToolNode([work]), again=calling("b"), more=ToolNode([work])).compile()
 both = durable(chain(inner=inner).add_node(beside).add_edge(START, "beside").compile())
@@ -106,9 +106,9 @@ def test_a_node_whose_model_hangs_is_tried_again(cluster: LocalCluster, model: S
     assert model.visits(job) == {"model/0": 2}
 
 
-def test_a_failing_node_uses_up_the_attempts(cluster: LocalCluster) -> None:
+def test_a_node_that_asks_for_retries_uses_up_the_attempts(cluster: LocalCluster) -> None:
     """What it streams and stores in each attempt is no progress."""
-    with pytest.raises(TaskFailed, match="ValueError: 2000000"):
+    with pytest.raises(TaskFailed, match="RetryAfter: 2000000"):
         (task := cluster.client().tasks.submit("fails", user="bob")).result(WAIT_S)
     assert len(task.get().attempts) == 2
 
