@@ -8,13 +8,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.extras import requires_extra
+from coordinator.common.model.extras import requires_framework
 from worker_agent.common.sandbox.bubblewrap import WORKSPACE
 from worker_agent.sdk.adapter import block_on, handler_loop
 from worker_agent.sdk.context import current_context
 from worker_agent.sdk.workspace import READ_BYTES_MAX, RunResult
 
-with requires_extra("deepagents", "the Deep Agents integration"):
+with requires_framework("deepagents", "the Deep Agents integration"):
     from deepagents.backends import CompositeBackend
     from deepagents.backends.protocol import ExecuteResponse, FileDownloadResponse, FileUploadResponse
     from deepagents.backends.sandbox import BaseSandbox

@@ -1,4 +1,4 @@
-"""Report a missing optional dependency in one line."""
+"""Report a missing optional dependency, or an untested version of one, in one line."""
 
 from __future__ import annotations
 
@@ -42,10 +42,49 @@ def requires_extra(extra: str, feature: str) -> Iterator[None]:
         raise ConfigError([f"{feature} needs the {extra} extra ({error}); {install_advice(extra)}"]) from None
 
 
+@contextmanager
+def requires_framework(extra: str, feature: str) -> Iterator[None]:
+    """Like `requires_extra`, but first raise ConfigError for a version that is outside the extra's bounds.
+
+    An adapter depends on its framework's internals. pip only warns if a later upgrade breaks the bounds.
+    """
+    with requires_extra(extra, feature):
+        untested = _untested_versions(extra)
+        if untested:
+            found = ", ".join(untested.values())
+            wanted = " ".join(map(shlex.quote, untested))
+            raise ConfigError([f"{feature} is not tested with {found}; {_pip_advice(wanted)}"])
+        yield
+
+
+def _untested_versions(extra: str) -> dict[str, str]:
+    """Return the installed name and version for each requirement of an extra that has an upper bound and is unmet."""
+    from importlib import metadata  # These are slow, and every command imports this module.
+
+    from packaging.requirements import Requirement
+
+    try:
+        lines = metadata.requires("fleet-coordinator") or []
+    except metadata.PackageNotFoundError:  # A checkout that is not installed has no list of its requirements.
+        return {}
+    untested = {}
+    for requirement in [Requirement(line) for line in lines if f'extra == "{extra}"' in line]:
+        if not any(each.operator == "<" for each in requirement.specifier):
+            continue
+        version = metadata.version(requirement.name)
+        if not requirement.specifier.contains(version, prereleases=True):
+            untested[f"{requirement.name}{requirement.specifier}"] = f"{requirement.name} {version}"
+    return untested
+
+
 def install_advice(extra: str) -> str:
     """Say how to add an extra to this installation.
 
     The command names this Python. The user's `pip` may belong to an environment without the package, where it would
     fetch whatever an index has under our name.
     """
-    return f"run `pip --python {shlex.quote(sys.executable)} install 'fleet-coordinator[{extra}]'`"
+    return _pip_advice(f"'fleet-coordinator[{extra}]'")
+
+
+def _pip_advice(arguments: str) -> str:
+    return f"run `pip --python {shlex.quote(sys.executable)} install {arguments}`"

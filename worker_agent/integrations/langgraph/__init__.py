@@ -1,8 +1,8 @@
 """Run a LangGraph graph in a handler: `graph = durable(graph)`. See tools/docs/frameworks/langgraph.md."""
 
-from coordinator.common.model.extras import requires_extra
+from coordinator.common.model.extras import requires_framework
 
-with requires_extra("langgraph", "The LangGraph integration"):
+with requires_framework("langgraph", "The LangGraph integration"):
     import langgraph.graph  # noqa: F401
 
 from worker_agent.integrations.langgraph.checkpointer import Checkpointer

@@ -6,10 +6,10 @@ into text, and see an MCP result. They behave as before outside `run`. They are 
 version.
 """
 
-from coordinator.common.model.extras import requires_extra
+from coordinator.common.model.extras import requires_framework
 from worker_agent.integrations.common.approvals import approved_by
 
-with requires_extra("openai-agents", "the OpenAI Agents SDK integration"):
+with requires_framework("openai-agents", "the OpenAI Agents SDK integration"):
     import agents  # noqa: F401
 
 from worker_agent.integrations.openai_agents import model, tools

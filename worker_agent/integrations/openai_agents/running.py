@@ -156,6 +156,8 @@ class StreamedRun:
         config = RunConfig(**self._config) if isinstance(self._config, dict) else self._config or RunConfig()
         if config.sandbox:
             raise PermanentError("a replay cannot restore a sandbox; use shell_tool(), or Runner.run in one ctx.step")
+        if config.input_queue:
+            raise PermanentError("a replay would lose the messages of an input_queue; post them to a thread instead")
         return config
 
     async def _open(self, current: RunnerCall, stream: bool | None) -> _Opening:

@@ -114,13 +114,11 @@ def repeatable(tool: Tool) -> Tool:
     return tool
 
 
-async def _invoke_tool(
-    *, function_tool: FunctionTool, context: ToolContext[Any], arguments: str
-) -> _FunctionToolInvocationResult:
+async def _invoke_tool(**call: Any) -> _FunctionToolInvocationResult:
     current = current_call.get()
     if current:
-        return await _Invocation(current, function_tool, context=context, arguments=arguments).run()
-    return await _invoke_function_tool_with_metadata(function_tool=function_tool, context=context, arguments=arguments)
+        return await _Invocation(current, call).run()
+    return await _invoke_function_tool_with_metadata(**call)
 
 
 class _Outcome(NamedTuple):
@@ -138,17 +136,17 @@ class _Outcome(NamedTuple):
 class _Invocation:
     """One call of a function tool inside a durable run."""
 
-    def __init__(self, current: RunnerCall, tool: FunctionTool, *, context: ToolContext[Any], arguments: str) -> None:
+    def __init__(self, current: RunnerCall, call: dict[str, Any]) -> None:
         self._current = current
-        self._tool = tool
-        self._context = context
-        self._arguments = arguments
-        self._call_id = context.tool_call_id
-        self._place = [current.token, context.tool_call_id, arguments]
+        self._call = call
+        self._tool: FunctionTool = call["function_tool"]
+        self._context: ToolContext[Any] = call["context"]
+        self._call_id = self._context.tool_call_id
+        self._place = [current.token, self._call_id, call["arguments"]]
         self._inner = RunnerCall(
             current.ctx,
             config=current.config,
-            context=context.context,
+            context=self._context.context,
             token=digest(self._place),
             approved_call_ids=current.approved_call_ids,
         )
@@ -180,9 +178,7 @@ class _Invocation:
 
     async def _invoke(self) -> _FunctionToolInvocationResult:
         with steps.setting(current_call, self._inner):
-            return await _invoke_function_tool_with_metadata(
-                function_tool=self._tool, context=self._context, arguments=self._arguments
-            )
+            return await _invoke_function_tool_with_metadata(**self._call)
 
     async def _run_outside_a_step(self, *, is_ordered: bool) -> _FunctionToolInvocationResult:
         current = self._current

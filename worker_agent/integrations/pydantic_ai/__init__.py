@@ -4,10 +4,10 @@ The modules `browser`, `connections`, `tools` and `windows` have toolsets, and `
 them need further extras, so import each by its own name.
 """
 
-from coordinator.common.model.extras import requires_extra
+from coordinator.common.model.extras import requires_framework
 from worker_agent.integrations.common.approvals import approved_by
 
-with requires_extra("pydantic-ai", "the Pydantic AI integration"):
+with requires_framework("pydantic-ai", "the Pydantic AI integration"):
     import pydantic_ai  # noqa: F401
 
 from worker_agent.integrations.pydantic_ai.durability import Durability

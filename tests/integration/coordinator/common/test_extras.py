@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -40,3 +41,35 @@ def test_a_missing_extra_is_one_line_at_start_up(installed: str, package: str, a
     [line] = done.stderr.splitlines()
     assert done.returncode == 1
     assert line.endswith(f"run `pip --python {sys.executable} install 'fleet-coordinator[{needed}]'`")
+
+
+@pytest.mark.parametrize(
+    ("adapter", "framework", "version"),
+    [
+        ("openai_agents", "openai-agents", "0.28.0"),
+        ("openai_agents", "openai-agents", "99.0"),
+        ("langgraph", "langgraph-prebuilt", "99.0"),
+        ("pydantic_ai", "pydantic-ai-slim", "99.0"),
+        ("deepagents", "deepagents", "99.0"),
+    ],
+)
+def test_an_untested_framework_is_refused_before_it_is_imported(
+    adapter: str, framework: str, version: str, tmp_path: Path
+) -> None:
+    """So nothing is patched, and the error has the command that installs a tested version."""
+    record = tmp_path / f"{framework.replace('-', '_')}-{version}.dist-info"
+    record.mkdir()
+    (record / "METADATA").write_text(f"Name: {framework}\nVersion: {version}\n")
+    script = f"""
+sys.path.insert(0, {str(tmp_path)!r})
+try:
+    import worker_agent.integrations.{adapter}
+finally:
+    print(sys.modules.keys() & {{"agents", "deepagents", "langgraph", "pydantic_ai"}})
+"""
+    done = run_with("server", script)
+    assert done.stdout == "set()\n"
+    assert (
+        f"not tested with {framework} {version}; run `pip --python {sys.executable} install '{framework}<"
+        in done.stderr
+    )
