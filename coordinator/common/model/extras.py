@@ -19,6 +19,7 @@ _WORKER_MODULES = (
     "grpc_reflection",
     "jsonschema_rs",
     "mcp_types",
+    "PIL",
 )
 EXTRA_MODULES = {
     "worker": _WORKER_MODULES,

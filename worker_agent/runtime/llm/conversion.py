@@ -103,10 +103,10 @@ def decode_unicode(content: bytes) -> str | None:
 
 
 def _convert_image(content: bytes, media_type: str) -> Conversion:
-    if find_spec("PIL") is None:
+    if find_spec("PIL") is None:  # Only in AppTester, because a worker has it.
         if media_type in IMAGE_TYPES and len(content) <= IMAGE_BYTES_MAX:
             return Conversion(Outcome.UNCHANGED)
-        _log.warning("an image is left out, because Pillow is missing; %s", install_advice("llm"))
+        _log.warning("an image is left out, because Pillow is missing; %s", install_advice("worker"))
         return Conversion(Outcome.UNREADABLE)
     output = run_program("image_program", content, [media_type, str(IMAGE_BYTES_MAX)])
     if output.was_interrupted:

@@ -1,6 +1,6 @@
 """Print the image on standard input as a data URL that every provider takes. See process.py.
 
-`python image_program.py MEDIA_TYPE BYTES_MAX` prints nothing if they take it as it is.
+`python image_program.py MEDIA_TYPE BYTES_MAX` prints nothing if they take it as it is, and it has no metadata.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import math
 import sys
 from importlib.util import find_spec
 
-from PIL import ExifTags, Image, ImageOps
+from PIL import Image, ImageOps
 
 PIXELS_MAX = 3_000_000
 """2,000 by 1,500. A limit on the area keeps a long screenshot legible."""
@@ -30,10 +30,10 @@ def main(media_type: str, bytes_max: int) -> None:
     content = sys.stdin.buffer.read()
     image = _open(content)
     size = _fitting_size(image.width, image.height)
-    needs_no_change = len(content) <= bytes_max and size == image.size and _is_accepted(image, media_type)
+    is_accepted = len(content) <= bytes_max and size == image.size and _is_accepted(image, media_type)
     image.draft(None, size)  # A JPEG can be decoded at a fraction of its size.
     image.load()
-    if not needs_no_change:
+    if not is_accepted or _has_metadata(image):
         sys.stdout.buffer.write(b"data:image/jpeg;base64," + base64.b64encode(_to_jpeg(image, size)))
 
 
@@ -55,11 +55,17 @@ def _fitting_size(width: int, height: int) -> tuple[int, int]:
 def _is_accepted(image: Image.Image, media_type: str) -> bool:
     if image.format not in _ACCEPTED_FORMATS or Image.MIME[image.format] != media_type:
         return False
-    is_upright = image.getexif().get(ExifTags.Base.Orientation, 1) == 1
-    return is_upright and not getattr(image, "is_animated", False)
+    return not getattr(image, "is_animated", False)
+
+
+def _has_metadata(image: Image.Image) -> bool:
+    """Return whether a loaded image has EXIF, XMP, IPTC or text. Each can tell where a photo was taken."""
+    has_text_chunks = bool(getattr(image, "text", None))
+    return has_text_chunks or any(name in image.info for name in ("exif", "xmp", "photoshop", "comment"))
 
 
 def _to_jpeg(image: Image.Image, size: tuple[int, int]) -> bytes:
+    """Return only an image's pixels, turned upright."""
     if image.mode.startswith("I;16"):  # A conversion would clip its values, and make it white.
         image = image.convert("I").point(lambda value: value / 256)
     mode = "RGBA" if image.has_transparency_data else "RGB"

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pillow_heif
 import pytest
-from PIL import ExifTags, Image
+from PIL import ExifTags, Image, PngImagePlugin
 
 from tests.support.images import PNG, PNG_URL
 from worker_agent import App, Context, File
@@ -78,6 +78,23 @@ async def test_a_photo_arrives_upright_whatever_its_format_and_declared_type(
     exif[ExifTags.Base.Orientation] = 6
     content = encoded(Image.new("RGB", (128, 64)), image_format, exif=exif.tobytes())
     assert (await image_for(File(content, media_type))).size == (64, 128)
+
+
+@pytest.mark.parametrize("image_format", ["JPEG", "PNG", "WEBP"])
+@pytest.mark.parametrize("standard", ["exif", "xmp"])
+async def test_a_small_photo_arrives_without_its_position(image_format: str, standard: str) -> None:
+    exif = Image.Exif()
+    exif.get_ifd(ExifTags.IFD.GPSInfo)[ExifTags.GPS.GPSLatitude] = (59.0, 54.0, 45.0)
+    xmp = '<rdf:Description exif:GPSLatitude="59,54.75N"/>'
+    chunks = PngImagePlugin.PngInfo()
+    chunks.add_itxt("XML:com.adobe.xmp", xmp)
+    metadata: dict[str, Any] = (
+        {"exif": exif.tobytes()} if standard == "exif" else {"xmp": xmp.encode(), "pnginfo": chunks}
+    )
+    content = encoded(Image.new("RGB", (128, 64)), image_format, **metadata)
+    image = await image_for(File(content, f"image/{image_format.lower()}"))
+    assert image.size == (128, 64)
+    assert image.info.keys().isdisjoint({"exif", "xmp"})
 
 
 async def test_a_large_photo_is_shrunk() -> None:
