@@ -3033,6 +3033,9 @@ class Thread(Record, proto="thread.Thread"):
     """A resident program has answered in it. That keeps its own history, so the thread cannot be rewound or reset."""
     last_refusal: int = 0
     """The position of its latest refusal, or 0."""
+    last_question: int = 0
+    """The position of the latest turn whose reply the user's next message answers; 0 if there is none, or after a
+    stop."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -3186,6 +3189,9 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     """On "end": the time since the turn was accepted, including its waits."""
     usage: TurnUsage = field(default_factory=TurnUsage._absent)
     """On "end", if the turn has called a model: what it has used. It outlasts the task's record."""
+    is_question: bool = False
+    """A task sets it on "assistant" to say that the user's next message answers its reply. That event is not
+    stored."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

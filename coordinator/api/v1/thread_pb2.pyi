@@ -66,6 +66,7 @@ class ThreadEvent(_message.Message):
     STEP_NAMES_FIELD_NUMBER: _builtins.int
     ELAPSED_MS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
+    IS_QUESTION_FIELD_NUMBER: _builtins.int
     type: _builtins.str
     """"user": a message, which starts a turn.
     "assistant": a finished message, with any reasoning and tool calls.
@@ -146,6 +147,8 @@ class ThreadEvent(_message.Message):
     """On "user", if the thread has answered the message itself: "stop" or "bare_answer". No model reads that turn."""
     elapsed_ms: _builtins.int
     """On "end": the time since the turn was accepted, including its waits."""
+    is_question: _builtins.bool
+    """A task sets it on "assistant" to say that the user's next message answers its reply. That event is not stored."""
     @_builtins.property
     def tool_calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___ToolCall]:
         """The calls of an assistant's message, or the one that an approval is for."""
@@ -231,10 +234,11 @@ class ThreadEvent(_message.Message):
         step_names: _abc.Iterable[_builtins.str] | None = ...,
         elapsed_ms: _builtins.int = ...,
         usage: Global___TurnUsage | None = ...,
+        is_question: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "expects", b"expects", "usage", b"usage", "verdict", b"verdict"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "control", b"control", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "expects", b"expects", "finish_reason", b"finish_reason", "held_call_ids", b"held_call_ids", "id", b"id", "is_automatic", b"is_automatic", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_markdown", b"is_markdown", "is_notice", b"is_notice", "is_refused", b"is_refused", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unapproved_tool_names", b"unapproved_tool_names", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "verdict", b"verdict", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "control", b"control", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "expects", b"expects", "finish_reason", b"finish_reason", "held_call_ids", b"held_call_ids", "id", b"id", "is_automatic", b"is_automatic", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_markdown", b"is_markdown", "is_notice", b"is_notice", "is_question", b"is_question", "is_refused", b"is_refused", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unapproved_tool_names", b"unapproved_tool_names", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "verdict", b"verdict", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -482,6 +486,7 @@ class Thread(_message.Message):
     LAST_TURN_FIELD_NUMBER: _builtins.int
     HAS_RESIDENT_FIELD_NUMBER: _builtins.int
     LAST_REFUSAL_FIELD_NUMBER: _builtins.int
+    LAST_QUESTION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Chosen by whoever writes to it first."""
     title: _builtins.str
@@ -508,6 +513,8 @@ class Thread(_message.Message):
     """A resident program has answered in it. That keeps its own history, so the thread cannot be rewound or reset."""
     last_refusal: _builtins.int
     """The position of its latest refusal, or 0."""
+    last_question: _builtins.int
+    """The position of the latest turn whose reply the user's next message answers; 0 if there is none, or after a stop."""
     @_builtins.property
     def turns(self) -> _containers.RepeatedCompositeFieldContainer[Global___OpenTurn]:
         """The turns that have not ended, oldest first. Not stored."""
@@ -529,10 +536,11 @@ class Thread(_message.Message):
         last_turn: _builtins.int = ...,
         has_resident: _builtins.bool = ...,
         last_refusal: _builtins.int = ...,
+        last_question: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_unix_ms", b"created_unix_ms", "has_resident", b"has_resident", "id", b"id", "last_posted", b"last_posted", "last_refusal", b"last_refusal", "last_reset", b"last_reset", "last_rewind", b"last_rewind", "last_summary", b"last_summary", "last_turn", b"last_turn", "length", b"length", "task", b"task", "title", b"title", "turns", b"turns", "updated_unix_ms", b"updated_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_unix_ms", b"created_unix_ms", "has_resident", b"has_resident", "id", b"id", "last_posted", b"last_posted", "last_question", b"last_question", "last_refusal", b"last_refusal", "last_reset", b"last_reset", "last_rewind", b"last_rewind", "last_summary", b"last_summary", "last_turn", b"last_turn", "length", b"length", "task", b"task", "title", b"title", "turns", b"turns", "updated_unix_ms", b"updated_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,6 +1,7 @@
 """Recognize *control messages*, which a thread answers itself, whichever client has sent them. Pure.
 
-1. "/stop" stops the unfinished turns, and so does "stop" if there are any. As a turn, it would wait behind them.
+1. "/stop" stops the unfinished turns, and drops a question that the next message would answer. So does "stop" if there
+   is either. As a turn, it would wait behind those turns, or be taken as the answer.
 2. A bare yes or no leaves an approval open. As a turn, it would withdraw the approval. As an answer, it could be meant
    for another question, or come from a forged sender.
 """
@@ -11,7 +12,7 @@ import re
 from collections.abc import Collection, Sequence
 from typing import Literal, TypeAlias
 
-from coordinator.api.v1.thread_pb2 import ThreadEvent
+from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent
 
 ControlKind: TypeAlias = Literal["stop", "bare_answer"]
 
@@ -47,19 +48,26 @@ def awaits_yes_or_no(approval: ThreadEvent) -> bool:
     return not (approval.outlasts_messages or approval.takes_code or approval.is_front_end_call)
 
 
+def has_open_question(thread: Thread) -> bool:
+    """Return whether a thread's latest turn has asked a question that the user's next message would answer."""
+    return thread.last_question == thread.last_turn > thread.last_rewind
+
+
 def may_be_control(text: str, *, has_attachments: bool) -> bool:
     """Return whether to read the thread for `find_control`. A caption is never one, or its files would be lost."""
     return not has_attachments and (is_stop(text) or is_bare_answer(text))
 
 
-def find_control(text: str, *, turn_ids: Collection[str], approvals: Sequence[ThreadEvent]) -> ControlKind | None:
+def find_control(
+    text: str, *, turn_ids: Collection[str], approvals: Sequence[ThreadEvent], has_question: bool = False
+) -> ControlKind | None:
     """Return what kind of control message a text is, given a thread's unfinished turns and open approvals."""
     if is_stop(text):
         # The conversation goes on beside such a question, so the word may be about something else.
         set_aside = {each.turn for each in approvals if each.outlasts_messages}
         is_running = any(each not in set_aside for each in turn_ids)
         is_command = "/" in text
-        return "stop" if is_running or is_command else None
+        return "stop" if is_running or has_question or is_command else None
     if is_bare_answer(text) and any(map(awaits_yes_or_no, approvals)):
         return "bare_answer"
     return None

@@ -7,6 +7,7 @@ from tests.support.servers.messaging import ACCOUNT_SID, BOT_SECRET, BOT_TOKEN, 
 from tests.support.webhooks import PUBLIC_URL, TWILIO_TOKEN
 from worker_agent import App, Context, File, Outage, UserFacingError
 from worker_agent.channels import Telegram, Twilio, linked_threads
+from worker_agent.sdk.adapter import Adapter, message_entry
 
 app = App()
 
@@ -38,6 +39,9 @@ async def chat(ctx: Context, message: str) -> str | None:
         case ["draft", seconds]:
             await ctx.call(rest, {"seconds": float(seconds)})
             return f"sent: {await ctx.wait_for('ok', senders='user', prompt='Send it?')}"
+        case ["question"]:  # As a graph asks for a text.
+            await Adapter(ctx).show("question", None, [message_entry(is_question=True)])
+            return "Which?"
         case ["staff"]:
             await ctx.thread.say(ctx.task_id)
             return f"staff: {await ctx.wait_for('ok', senders='token/staff')}"

@@ -12,6 +12,7 @@ from coordinator.apps.threads.controls import (
     STOPPED,
     awaits_yes_or_no,
     find_control,
+    has_open_question,
     is_stop,
     may_be_control,
 )
@@ -108,7 +109,7 @@ class Receiver:
             await self._answer(ctx, link, answer)
         # The thread would recognize it as well, but not once it is joined to other messages.
         elif await self._is_control(ctx, incoming):
-            await self._answer_control(ctx, incoming.text)
+            await self._answer_control(ctx, incoming)
         elif find_code(incoming.text):  # The owner may take it as an answer, and would drop any message joined to it.
             await self._turns.start_alone(ctx, incoming)
         elif incoming.text.strip() or incoming.media or incoming.shared:
@@ -134,7 +135,7 @@ class Receiver:
         if command.name == "start":
             await self._say(ctx, WELCOME)
         elif command.name == "stop":
-            await self._stop(ctx)
+            await self._stop(ctx, incoming)
         else:
             await self._reset(ctx, incoming, command.rest)
 
@@ -157,16 +158,24 @@ class Receiver:
         status = await Internals(current_context()).thread_status(self._thread_id)
         return any(map(awaits_yes_or_no, status.approvals))
 
-    async def _answer_control(self, ctx: Context, text: str) -> None:
-        if is_stop(text):
-            await self._stop(ctx)
+    async def _answer_control(self, ctx: Context, incoming: Incoming) -> None:
+        if is_stop(incoming.text):
+            await self._stop(ctx, incoming)
         else:
             await self._say(ctx, ANSWER_NEEDS_BUTTON if self._provider.has_buttons else ANSWER_NEEDS_CODE)
 
-    async def _stop(self, ctx: Context) -> None:
+    async def _stop(self, ctx: Context, incoming: Incoming) -> None:
         dropped = await self._turns.take(ctx)
         turn_count = await ctx.threads.get(self._thread_id).stop()
-        await self._say(ctx, STOPPED if turn_count or dropped.messages else NOTHING_TO_STOP)
+        if not turn_count and await ctx.step("check", self._has_open_question):
+            # Only a control message in the thread drops the question. The thread replies to it.
+            await self._turns.start_alone(ctx, replace(incoming, text="/stop", media=[]))
+        else:
+            await self._say(ctx, STOPPED if turn_count or dropped.messages else NOTHING_TO_STOP)
+
+    async def _has_open_question(self) -> bool:
+        status = await Internals(current_context()).thread_status(self._thread_id)
+        return has_open_question(status.thread)
 
     async def _reset(self, ctx: Context, incoming: Incoming, first_text: str) -> None:
         try:

@@ -242,6 +242,13 @@ async def test_stop_cancels_running_queued_and_waiting_messages(world: World, wo
     assert await world.ask(CHAT, word) == [said(STOPPED)]
 
 
+@pytest.mark.parametrize("word", ["/stop@test_bot", "Stop!"])
+async def test_stop_drops_a_question_that_the_next_message_would_answer(world: World, word: str) -> None:
+    assert await world.ask(CHAT, "question") == [said("Which?")]
+    assert await world.ask(CHAT, word) == [said(STOPPED)]
+    assert await world.ask(CHAT, "/stop") == [said(NOTHING_TO_STOP)]
+
+
 async def test_a_caption_is_no_control_message(world: World) -> None:
     await world.ask(CHAT, "work 60")
     await send(world, caption="stop", photo=[world.bot.file(b"ab")], then_s=120)

@@ -51,12 +51,14 @@ class ControlMessages:
         if message.unix_ms:  # A channel has held it back, and it cannot be about a later question.
             approvals = [each for each in approvals if each.unix_ms <= message.unix_ms]
 
-        kind = controls.find_control(message.text, turn_ids=[each.id for each in turns], approvals=approvals)
+        has_question = head is not None and controls.has_open_question(head.thread)
+        turn_ids = [each.id for each in turns]
+        kind = controls.find_control(message.text, turn_ids=turn_ids, approvals=approvals, has_question=has_question)
         if kind is None:
             return None
         if kind == "bare_answer":
             return ControlMessage(kind, controls.ANSWER_NEEDS_BUTTON)
-        reply = controls.STOPPED if turns else controls.NOTHING_TO_STOP
+        reply = controls.STOPPED if turns or has_question else controls.NOTHING_TO_STOP
         return ControlMessage(kind, reply, turns_to_stop=tuple(each.id for each in active))
 
     def carry_out(self, tenant: Tenant, row: TaskRow, message: ControlMessage, *, now_ms: int) -> None:

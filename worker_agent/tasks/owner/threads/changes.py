@@ -39,7 +39,7 @@ _SIGNAL_CHARS_MAX = 128
 _OPEN_CALLS_MAX = 100
 _CALL_ID_CHARS_MAX = 256
 _TURN_FIELDS = {
-    "assistant": ("text", "tool_calls", "attachments"),
+    "assistant": ("text", "tool_calls", "attachments", "is_question"),
     "tool": ("text", "tool_call_id", "is_error"),
     "approval": (
         "text",
@@ -186,8 +186,10 @@ class ThreadChanges:
         turn = found.turn
         edit = self._transcripts.begin(attempt.tenant, found.head)
 
-        # Both end the message in progress. An "assistant" event only adds tool calls and attachments to its draft.
-        if event.type in ("assistant", "approval"):
+        if event.is_question:
+            found.head.thread.last_question = turn.position
+        elif event.type in ("assistant", "approval"):
+            # Both end the message in progress. An "assistant" event only adds tool calls and attachments to its draft.
             draft = draft_of(attempt.tenant, attempt.row, turn=turn, entry=attempt.entry)
             message = event if event.type == "assistant" else ThreadEvent(type="assistant")
             message.text = draft.text()

@@ -75,6 +75,8 @@ class Turns:
             event.control = control
         else:
             head.thread.last_turn = position  # That makes the earlier approvals out of date.
+        if control == "stop":
+            head.thread.last_question = 0
         head.thread.last_posted = position
         is_unchecked = row.traits.is_guarded and not control
         turn = head.turns.add(id=task.id, position=position, last_message=position, is_unchecked=is_unchecked)

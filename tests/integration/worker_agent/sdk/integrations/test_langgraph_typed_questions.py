@@ -14,6 +14,7 @@ from langgraph.graph import MessagesState
 from langgraph.types import interrupt
 from pydantic import Field
 
+from coordinator.apps.threads.controls import NOTHING_TO_STOP, STOPPED
 from tests.integration.worker_agent.sdk.integrations.test_langgraph import build
 from worker_agent import App, Context, Refuse
 from worker_agent.integrations.langgraph import durable
@@ -148,11 +149,19 @@ async def test_any_other_answer_can_be_regenerated() -> None:
         assert tester.transcript("a", user="ann")[-2].type == "assistant"
 
 
-async def test_a_message_after_a_stop_is_no_answer() -> None:
-    async with serve(asks(str, "Order number?")) as tester:
-        await say(tester, "Hi")
-        await tester.post("chat", "/stop", user="ann", thread="a")
-        assert await say(tester, "Hello") == ["Order number?"]
+@pytest.mark.parametrize("word", ["/stop", "stop", "Stop!"])
+async def test_stop_drops_the_question(word: str) -> None:
+    async with serve(asks(str, "Tweet?")) as tester:
+        assert await say(tester, "Hi", word, "/stop") == ["Tweet?", STOPPED, NOTHING_TO_STOP]
+        assert await say(tester, "Hello", "stop it", "/stop") == ["Tweet?", "'stop it'", NOTHING_TO_STOP]
+
+
+async def test_an_answer_that_is_edited_to_stop_is_none() -> None:
+    async with serve(asks(str, "Tweet?")) as tester:
+        await say(tester, "Hi", "Hello")
+        position = tester.transcript("a", user="ann")[-1].turn_position
+        edit = await tester.post("chat", "stop", user="ann", thread="a", replaces=position)
+        assert await tester.result(edit) == "Tweet?"
 
 
 async def test_a_question_that_has_become_an_approval_takes_no_message() -> None:
