@@ -3140,7 +3140,8 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     taker: str = ""
     """The turn that has taken this one's message, and holds its reply."""
     is_reset: bool = False
-    """The draft replaces the earlier ones with its id. Otherwise it continues them."""
+    """The draft replaces the earlier ones with its id. Otherwise it continues them. A task sets it on "assistant"
+    to discard its draft instead of storing it."""
     waiting_reason: str = ""
     """On "waiting": the cause, for an operator. A user's token does not get it."""
     finish_reason: str = ""

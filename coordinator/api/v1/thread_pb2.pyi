@@ -114,7 +114,9 @@ class ThreadEvent(_message.Message):
     taker: _builtins.str
     """The turn that has taken this one's message, and holds its reply."""
     is_reset: _builtins.bool
-    """The draft replaces the earlier ones with its id. Otherwise it continues them."""
+    """The draft replaces the earlier ones with its id. Otherwise it continues them. A task sets it on "assistant" to
+    discard its draft instead of storing it.
+    """
     waiting_reason: _builtins.str
     """On "waiting": the cause, for an operator. A user's token does not get it."""
     finish_reason: _builtins.str

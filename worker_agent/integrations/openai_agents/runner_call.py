@@ -73,13 +73,17 @@ class RunnerCall:
         self.tool_lock.release()
 
     @property
+    def is_guarded(self) -> bool:
+        """Whether a guardrail might reject the current agent's reply."""
+        return any(each.input_guardrails or each.output_guardrails for each in (self.agent, self.config) if each)
+
+    @property
     def emits_text(self) -> bool:
         """Whether the current agent's text is emitted. By default it is not if a guardrail might reject it."""
         agent = self.agent
         if not self.transcript or not agent:
             return bool(self.stream)
-        is_guarded = any(each.input_guardrails or each.output_guardrails for each in (agent, self.config))
-        is_wanted = not is_guarded if self.stream is None else self.stream
+        is_wanted = not self.is_guarded if self.stream is None else self.stream
         return is_wanted and agent.output_type in (None, str)
 
     async def emit(self, event: Any) -> None:

@@ -23,7 +23,7 @@ from worker_agent.integrations.openai_agents.runner_call import RunnerCall, curr
 from worker_agent.integrations.openai_agents.session import StateSession, results_of, with_files
 from worker_agent.runtime.llm.silence import reply_for_silence
 from worker_agent.runtime.replay.entries.identity import digest
-from worker_agent.sdk.adapter import Adapter
+from worker_agent.sdk.adapter import Adapter, message_entry
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.internals import Internals
 
@@ -139,9 +139,11 @@ class StreamedRun:
             await self._store_end(current)
             if current.transcript or current.source:
                 await self._end_silence(current)
-        except agents.InputGuardrailTripwireTriggered:
-            thread = self._ctx.thread if current.transcript else None  # A private run may have any other input.
-            if thread:
+        except (agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered) as error:
+            if current.transcript and (current.emits_text or has_reader):
+                await Adapter(self._ctx).show("discard reply", None, [message_entry(is_reset=True)])
+            # A private run may have any other input.
+            if current.transcript and isinstance(error, agents.InputGuardrailTripwireTriggered):
                 await Internals(self._ctx).refuse_turn()
             raise
         finally:
@@ -215,6 +217,8 @@ class StreamedRun:
 
     async def _store_end(self, current: RunnerCall) -> None:
         if current.transcript:
+            if current.emits_text and current.is_guarded:
+                await current.transcript.add_message([])
             await current.transcript.add_results(results_of(self._result.to_input_list()))
         turn = current.turn
         # After `cancel`, the SDK's items may lack tool calls that have run.

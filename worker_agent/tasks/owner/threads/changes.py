@@ -39,7 +39,7 @@ _SIGNAL_CHARS_MAX = 128
 _OPEN_CALLS_MAX = 100
 _CALL_ID_CHARS_MAX = 256
 _TURN_FIELDS = {
-    "assistant": ("text", "tool_calls", "attachments", "is_question"),
+    "assistant": ("text", "tool_calls", "attachments", "is_question", "is_reset"),
     "tool": ("text", "tool_call_id", "is_error"),
     "approval": (
         "text",
@@ -188,6 +188,9 @@ class ThreadChanges:
 
         if event.is_question:
             found.head.thread.last_question = turn.position
+        elif event.is_reset:
+            turn.stored_outputs = draft_of(attempt.tenant, attempt.row, turn=turn, entry=attempt.entry).end
+            attempt.entry.draft = Draft(rows.draft_id(turn), turn.stored_outputs)
         elif event.type in ("assistant", "approval"):
             # Both end the message in progress. An "assistant" event only adds tool calls and attachments to its draft.
             draft = draft_of(attempt.tenant, attempt.row, turn=turn, entry=attempt.entry)
