@@ -7,17 +7,26 @@ from contextvars import ContextVar
 from itertools import dropwhile
 from typing import Any, NamedTuple
 
-from pydantic_ai import AgentRunResult, RunContext, UserError
+from pydantic_ai import (
+    AgentRunResult,
+    DeferredToolRequests,
+    PendingModelResponse,
+    RunContext,
+    UserError,
+    UserPromptNode,
+)
 from pydantic_ai import durable_exec as durable
 from pydantic_ai import messages as parts
 from pydantic_ai.capabilities import AbstractCapability, WrapRunHandler
 
 from worker_agent.integrations.common import steps
 from worker_agent.integrations.common.history import Conversation, Format, MessageLog, TurnLog
-from worker_agent.integrations.pydantic_ai.messages import DIALECT, answer_calls, dump, stable_digest
+from worker_agent.integrations.pydantic_ai.messages import DIALECT, answer_calls, dump, stable_digest, tool_names
 from worker_agent.integrations.pydantic_ai.system_prompt import without_system_prompt
 from worker_agent.runtime.llm.fitting import ConversationSource
 from worker_agent.sdk.context import Context
+
+_OUTPUT_ACCEPTED = "Final result processed."
 
 
 class RunTurn(NamedTuple):
@@ -46,6 +55,7 @@ class History(AbstractCapability[Any]):
         self._log = MessageLog(ctx, key, Format("tool_call_id", "content", answer_calls, DIALECT))
         self._loaded: Conversation | None = None
         """What `load` has read, until a run begins."""
+        self._output_tools: set[str] = set()
 
     async def load(self) -> list[parts.ModelMessage]:
         """Return the messages, to pass as `message_history`. In a thread, a summary stands for the oldest ones."""
@@ -74,8 +84,23 @@ class History(AbstractCapability[Any]):
         turn = TurnLog(self._log, stable_digest(ctx.prompt), base={})
         with steps.setting(current_turn, RunTurn(ctx.run_id, turn, loaded.source if loaded else None)):
             result = await handler()
-        await turn.save(dump(without_system_prompt(result.new_messages())), is_end=True)
+        messages = dump(without_system_prompt(result.new_messages()))
+        # `run_stream` keeps the results of its last calls to itself. A run that is to be resumed keeps them open.
+        if messages and not isinstance(result.output, DeferredToolRequests | PendingModelResponse):
+            output_calls = [each for each in messages[-1]["parts"] if each.get("tool_name") in self._output_tools]
+            results = {each["tool_call_id"]: _OUTPUT_ACCEPTED for each in output_calls} | turn.results
+            messages += answer_calls(messages[-1:], results)
+        await turn.save(messages, is_end=True)
         return result
+
+    async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
+        """See `AbstractCapability.before_node_run`."""
+        self._output_tools = tool_names(ctx, "output")
+        has_new_prompt = isinstance(node, UserPromptNode) and node.user_prompt is not None
+        if has_new_prompt and not node.deferred_tool_results and answer_calls(dump(ctx.messages[-2:]), {}):
+            # The user has passed over a deferred call. Pydantic AI would refuse this and every later prompt.
+            ctx.messages[:] = parts.repair_messages(ctx.messages)
+        return node
 
 
 def turn_of(run: RunContext[Any]) -> TurnLog | None:
@@ -87,8 +112,11 @@ def turn_of(run: RunContext[Any]) -> TurnLog | None:
     return innermost.turn if innermost and innermost.run_id == run.run_id else None
 
 
-async def save_so_far(run: RunContext[Any]) -> None:
+async def save_so_far(run: RunContext[Any], response: parts.ModelResponse | None = None) -> None:
+    """Store the run's messages, and its latest `response` if they lack that."""
     turn = turn_of(run)
     if turn:
         own_messages = list(dropwhile(lambda each: each.run_id != run.run_id, run.messages))
+        if response and not isinstance(run.messages[-1], parts.ModelResponse) and run.run_step:
+            own_messages.append(response)
         await turn.save(dump(without_system_prompt(own_messages)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from pydantic_ai import ToolReturn
+from pydantic_ai import RunContext, ToolReturn
 from pydantic_ai import messages as parts
 from pydantic_core import to_jsonable_python
 
@@ -39,6 +39,12 @@ def shown_result(result: Any) -> str:
     """Return a tool's result as the transcript shows it, which is without its files."""
     value = result.return_value if isinstance(result, ToolReturn) else result
     return parts.ToolReturnPart("", value).model_response_str()
+
+
+def tool_names(run: RunContext[Any], *kinds: str) -> set[str]:
+    """Return the names of a run's current tools of some kinds."""
+    known = run.tool_manager.tools if run.tool_manager else None
+    return {name for name, tool in (known or {}).items() if tool.tool_def.kind in kinds}
 
 
 def tool_results(messages: Sequence[parts.ModelMessage]) -> Json:

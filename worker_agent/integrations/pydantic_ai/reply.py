@@ -15,6 +15,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 
 from worker_agent.integrations.common.history import Json
 from worker_agent.integrations.common.transcript import ToolCallTracker
+from worker_agent.integrations.pydantic_ai.messages import tool_names
 from worker_agent.runtime.metering.attribution import current_owner
 from worker_agent.sdk.adapter import Adapter, ToolCall
 from worker_agent.sdk.context import current_context
@@ -38,8 +39,7 @@ current_reply: ContextVar[Reply | None] = ContextVar("transcript", default=None)
 
 async def show_response(transcript: Reply, run: RunContext[Any], response: parts.ModelResponse) -> None:
     """Add a model's response to the thread. A call of an output tool is the run's result, and is left out."""
-    known = run.tool_manager.tools if run.tool_manager else None
-    output_tools = {name for name, tool in (known or {}).items() if tool.tool_def.kind == "output"}
+    output_tools = tool_names(run, "output")
     calls = [
         ToolCall(each.tool_call_id, each.tool_name, each.args_as_json_str())
         for each in response.tool_calls
