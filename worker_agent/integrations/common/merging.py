@@ -102,7 +102,7 @@ class TurnMerger(Generic[M]):
     def _has_other_results(self, turn: Turn, stored: list[M], transcript: list[Json]) -> bool:
         """Return whether the stored messages have a tool's result that the transcript lacks.
 
-        The transcript does not show everything: not a subgraph's calls before it ends, nor an approval for staff.
+        The transcript does not show everything: not a private subgraph's calls, nor an approval for staff.
         """
         shown_ids = CHAT.results(transcript).keys()
         for call_id, result in self._dialect.results(stored).items():

@@ -1,4 +1,6 @@
-"""Add a graph's conversation to the task's thread: what its top-level nodes write to the channel `messages`.
+"""Add a graph's conversation to the task's thread: what its nodes write to the channel `messages`.
+
+A subgraph that is a node, and shares that channel, is shown like the top level.
 
 Whether a model's reply is part of the conversation is known only when its node ends. So its text is streamed only if
 that is likely, and is corrected at the node's end. The events are stored with the note of the node or the tool call.
@@ -10,7 +12,7 @@ import asyncio
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from langchain_core.callbacks import AsyncCallbackHandler
@@ -19,6 +21,7 @@ from langchain_core.runnables.config import var_child_runnable_config
 from langgraph._internal._constants import CONFIG_KEY_TASK_ID
 from langgraph.channels.binop import _get_overwrite
 from langgraph.constants import END, TAG_NOSTREAM
+from langgraph.pregel import Pregel
 
 from worker_agent.integrations.common.approvals import DENIED
 from worker_agent.integrations.langgraph.inputs import as_messages
@@ -36,13 +39,50 @@ class ThreadEventBuilder:
     def __init__(self, adapter: Adapter, graph: Any, emits_text: bool) -> None:
         self.adapter = adapter
         self.emits_text = emits_text
-        self.channels: Mapping[str, Any] = {}
-        """The channels of the running graph."""
+        self.graphs: dict[str, ShownGraph] = {}
+        """The outermost graph under "", and each unfinished subgraph under the id of its node's LangGraph task."""
         self.nodes: dict[str, GraphNode] = {}
         """The nodes whose end is not recorded yet, by the id of their LangGraph task."""
         self.lock = asyncio.Lock()
         """Held from a node's last emitted text until its end is journaled, because a turn has only one draft reply."""
-        self._builder = getattr(graph, "builder", None)
+        self._outermost = graph
+
+    def enter(self, task_id: str, channels: Mapping[str, Any]) -> ShownGraph | None:
+        """Note that a graph starts inside a LangGraph task, or as the outermost. Return it, unless it is private."""
+        if not self.graphs:
+            return self.graphs.setdefault("", ShownGraph(self._outermost, channels, depth=0, may_end_run=True))
+        node = self.nodes.get(task_id)
+        if not node:
+            return None
+        parent = node.graph
+        # A graph that a node's own code calls is private, because that code decides what becomes of its messages.
+        subgraph = getattr(parent.compiled.nodes.get(node.name), "bound", None)
+        if not isinstance(subgraph, Pregel) or "messages" not in subgraph.output_channels:
+            return None
+        if "messages" not in parent.channels:
+            return None
+        shown = ShownGraph(subgraph, channels, depth=parent.depth + 1, may_end_run=parent.is_last(node.name))
+        self.graphs[task_id] = shown
+        return shown
+
+    @property
+    def calls(self) -> list[Any]:
+        """The tool calls of the model's last message in each graph. A subgraph begins with its parent's messages."""
+        calls: list[Any] = []
+        for graph in self.graphs.values():
+            latest = next((each.tool_calls for each in reversed(graph.messages) if isinstance(each, AIMessage)), [])
+            calls += [each for each in latest if each not in calls]
+        return calls
+
+
+class ShownGraph(NamedTuple):
+    """A running graph whose messages are the conversation."""
+
+    compiled: Any
+    channels: Mapping[str, Any]
+    depth: int
+    may_end_run: bool
+    """Whether no node of an enclosing graph follows it."""
 
     @property
     def messages(self) -> list[Any]:
@@ -51,25 +91,22 @@ class ThreadEventBuilder:
         value = channel.get() if channel and channel.is_available() else None
         return value if isinstance(value, list) else []
 
-    @property
-    def calls(self) -> list[Any]:
-        """The tool calls of the model's last message."""
-        return next((each.tool_calls for each in reversed(self.messages) if isinstance(each, AIMessage)), [])
-
     def is_last(self, name: str) -> bool:
         """Return whether no node can follow this one, so that it is neither a router nor a guardrail."""
-        builder = self._builder
-        if not builder or builder.branches.get(name) or builder.nodes[name].ends:
+        builder = getattr(self.compiled, "builder", None)
+        if not self.may_end_run or not builder or builder.branches.get(name) or builder.nodes[name].ends:
             return False
         return all(end == END for start, end in builder.edges if start == name)
 
 
 class GraphNode(AsyncCallbackHandler):
-    """One running top-level node of the graph. It is also a callback handler that receives the model's tokens."""
+    """One running node of a shown graph. It is also a callback handler that receives the model's tokens."""
 
     run_inline = True
 
-    def __init__(self, transcript: ThreadEventBuilder, task: Any) -> None:
+    def __init__(self, transcript: ThreadEventBuilder, graph: ShownGraph, task: Any) -> None:
+        self.graph = graph
+        self.name: str = task.name
         self.answered: set[str] = set()
         """The ids of the tool calls whose results have been added to the thread."""
         self.added: list[BaseMessage] = []
@@ -93,20 +130,20 @@ class GraphNode(AsyncCallbackHandler):
 
     async def on_chat_model_start(self, serialized: Any, messages: Any, *, run_id: UUID, **call: Any) -> None:
         """Stream a call that continues the conversation, if it has tools or is in the last node."""
-        transcript = self._transcript
         metadata = call.get("metadata") or {}
         options = (call.get("invocation_params") or {}) | (call.get("options") or {})
-        if len(transcript.nodes) != 1 or TAG_NOSTREAM in (call.get("tags") or ()):
+        is_alone = len(self._transcript.nodes) == self.graph.depth + 1  # The others are the subgraphs around it.
+        if not is_alone or TAG_NOSTREAM in (call.get("tags") or ()):
             return
-        is_in_node = metadata.get("langgraph_checkpoint_ns") == f"{self._task.name}:{self._task.id}"
+        is_in_node = metadata.get("langgraph_checkpoint_ns") == self._task.config["metadata"]["langgraph_checkpoint_ns"]
         if not is_in_node or "lc_tool_call_id" in metadata:  # It is in a subgraph or a tool.
             return
         if options.get("ls_structured_output_format") or options.get("response_format"):
             return
-        if not options.get("tools") and not transcript.is_last(self._task.name):
+        if not options.get("tools") and not self.graph.is_last(self.name):
             return
         prompt_end = [each.text for each in messages[0][-1:]]
-        conversation_end = [each.text for each in as_messages(transcript.messages[-1:])]
+        conversation_end = [each.text for each in as_messages(self.graph.messages[-1:])]
         if prompt_end == conversation_end:
             self._live_call = run_id
 
@@ -137,7 +174,9 @@ class GraphNode(AsyncCallbackHandler):
         writes = [(name, _get_overwrite(value)[1] or value) for name, value in self._task.writes]
         if any(name == "structured_response" and value is not None for name, value in writes):
             return
-        old = {getattr(each, "id", None) or id(each) for each in self._transcript.messages}
+        subgraph = self._transcript.graphs.get(self._task.id)  # Its own nodes have shown its messages.
+        shown = [*self.graph.messages, *(subgraph.messages if subgraph else ())]
+        old = {getattr(each, "id", None) or id(each) for each in shown}
         for value in (value for name, value in writes if name == "messages"):
             values = value if isinstance(value, list) else [value]
             self.added += as_messages([each for each in values if (getattr(each, "id", None) or id(each)) not in old])
@@ -152,6 +191,7 @@ class GraphNode(AsyncCallbackHandler):
                 await self._emit(each, "\n\n" if index and any(self._streamed) else "")
         calls = [call for each in replies for call in each.tool_calls]
         results = [entry for each in self.added for entry in self.result(each, calls)]
+        self._transcript.graphs.pop(self._task.id, None)
         return [message_entry([*map(shown_call, calls)]), *results] if replies else results
 
     def result(self, message: Any, calls: Sequence[Any] = ()) -> Events:
