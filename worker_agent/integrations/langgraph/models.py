@@ -1,12 +1,12 @@
 """Wrappers of `BaseChatModel`'s methods that repair or shorten a prompt which the provider would refuse.
 
-They change only what is sent, and not the graph's state. Outside a durable graph they do nothing.
+They change only what is sent, and not the graph's state.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import aclosing, closing, suppress
 from typing import Any, NoReturn
 
@@ -17,7 +17,7 @@ from worker_agent.common.conversation.valid_calls import valid_arguments, valid_
 from worker_agent.common.model_errors import ModelError
 from worker_agent.integrations.langgraph.conversation import DIALECT
 from worker_agent.integrations.langgraph.inputs import TURN_KEY
-from worker_agent.integrations.langgraph.run import GraphRun, current_run
+from worker_agent.integrations.langgraph.run import GraphRun, Original
 from worker_agent.runtime.llm.fitting import ConversationSource, Fitting
 from worker_agent.runtime.llm.outages import classify
 from worker_agent.sdk.adapter import block_on
@@ -36,24 +36,20 @@ class _Prompt:
         if source and not any(TURN_KEY in each.response_metadata for each in messages):
             source = ConversationSource()  # A summary would not make this prompt shorter.
         ctx = run.adapter.ctx
-        self._fitting = Fitting(DIALECT, Internals(ctx).resources, user=ctx.user, model=name, source=source)
+        self.fitting = Fitting(DIALECT, Internals(ctx).resources, user=ctx.user, model=name, source=source)
         self._original = _with_valid_calls(messages)
         self.messages = self._original
         self._has_asked_again = False
 
     async def prepare(self) -> None:
         """Leave out what the model is known to refuse."""
-        self.messages = await self._fitting.fit(self._original)
+        self.messages = await self.fitting.fit(self._original)
 
     def prepare_blocking(self) -> None:
         """Run `prepare` from synchronous code. Do nothing if the calling node is blocking the event loop."""
-        if self._fitting.has_remedies:
+        if self.fitting.has_remedies:
             with suppress(InvalidRequest):
                 block_on(self.prepare())
-
-    def accept(self) -> None:
-        """Note that the provider has accepted the messages."""
-        self._fitting.after_success()
 
     async def correct(self, error: Exception) -> bool:
         """Change the messages so that the provider may accept them. Return whether that is possible."""
@@ -61,7 +57,7 @@ class _Prompt:
             self._has_asked_again = True
             self.messages = [*self.messages, HumanMessage(UNFINISHED_CALL)]
             return True
-        corrected = await self._fitting.after_refusal(self._original, error)
+        corrected = await self.fitting.after_refusal(self._original, error)
         self.messages = corrected or self.messages
         return bool(corrected)
 
@@ -73,11 +69,8 @@ class _Prompt:
             return False
 
 
-async def agenerate(model: Any, function: Callable[..., Any], messages: Any, *args: Any, **options: Any) -> Any:
+async def agenerate(run: GraphRun, function: Original, model: Any, messages: Any, *args: Any, **options: Any) -> Any:
     """Call the original `_agenerate_with_cache` (`function`), and retry with a corrected prompt if it is refused."""
-    run = current_run.get()
-    if not run:
-        return await function(model, messages, *args, **options)
     prompt = _Prompt(run, model, messages)
     await prompt.prepare()
     while True:
@@ -87,15 +80,12 @@ async def agenerate(model: Any, function: Callable[..., Any], messages: Any, *ar
             if not await prompt.correct(error):
                 _raise_plainly(error)
         else:
-            prompt.accept()
+            prompt.fitting.after_success()
             return result
 
 
-def generate(model: Any, function: Callable[..., Any], messages: Any, *args: Any, **options: Any) -> Any:
+def generate(run: GraphRun, function: Original, model: Any, messages: Any, *args: Any, **options: Any) -> Any:
     """Call the original `_generate_with_cache` (`function`), and retry with a corrected prompt if it is refused."""
-    run = current_run.get()
-    if not run:
-        return function(model, messages, *args, **options)
     prompt = _Prompt(run, model, messages)
     prompt.prepare_blocking()
     while True:
@@ -105,58 +95,44 @@ def generate(model: Any, function: Callable[..., Any], messages: Any, *args: Any
             if not prompt.correct_blocking(error):
                 _raise_plainly(error)
         else:
-            prompt.accept()
+            prompt.fitting.after_success()
             return result
 
 
-def astream(model: Any, function: Callable[..., Any], input: Any, *args: Any, **options: Any) -> Any:
+async def astream(run: GraphRun, function: Original, model: Any, input: Any, *args: Any, **options: Any) -> Any:
     """Call the original `astream` (`function`), and retry with a corrected prompt if it is refused before output."""
-    run = current_run.get()
-    if not run:
-        return function(model, input, *args, **options)
     prompt = _Prompt(run, model, model._convert_input(input).to_messages())
-
-    async def chunks() -> AsyncIterator[Any]:
-        await prompt.prepare()
-        has_begun = False
-        while True:
-            try:
-                async with aclosing(function(model, prompt.messages, *args, **options)) as stream:
-                    async for chunk in stream:
-                        has_begun = has_begun or _has_output(chunk)
-                        yield chunk
-                prompt.accept()
-                return
-            except Exception as error:
-                if has_begun or not await prompt.correct(error):
-                    _raise_plainly(error)
-
-    return chunks()
+    await prompt.prepare()
+    has_begun = False
+    while True:
+        try:
+            async with aclosing(function(model, prompt.messages, *args, **options)) as chunks:
+                async for chunk in chunks:
+                    has_begun = has_begun or _has_output(chunk)
+                    yield chunk
+            prompt.fitting.after_success()
+            return
+        except Exception as error:
+            if has_begun or not await prompt.correct(error):
+                _raise_plainly(error)
 
 
-def stream(model: Any, function: Callable[..., Any], input: Any, *args: Any, **options: Any) -> Any:
+def stream(run: GraphRun, function: Original, model: Any, input: Any, *args: Any, **options: Any) -> Any:
     """Call the original `stream` (`function`), and retry with a corrected prompt if it is refused before output."""
-    run = current_run.get()
-    if not run:
-        return function(model, input, *args, **options)
     prompt = _Prompt(run, model, model._convert_input(input).to_messages())
-
-    def chunks() -> Iterator[Any]:
-        prompt.prepare_blocking()
-        has_begun = False
-        while True:
-            try:
-                with closing(function(model, prompt.messages, *args, **options)) as stream:
-                    for chunk in stream:
-                        has_begun = has_begun or _has_output(chunk)
-                        yield chunk
-                prompt.accept()
-                return
-            except Exception as error:
-                if has_begun or not prompt.correct_blocking(error):
-                    _raise_plainly(error)
-
-    return chunks()
+    prompt.prepare_blocking()
+    has_begun = False
+    while True:
+        try:
+            with closing(function(model, prompt.messages, *args, **options)) as chunks:
+                for chunk in chunks:
+                    has_begun = has_begun or _has_output(chunk)
+                    yield chunk
+            prompt.fitting.after_success()
+            return
+        except Exception as error:
+            if has_begun or not prompt.correct_blocking(error):
+                _raise_plainly(error)
 
 
 def _unfinished_call(error: Exception) -> ModelError | None:

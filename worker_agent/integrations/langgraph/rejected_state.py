@@ -20,10 +20,9 @@ from worker_agent.integrations.langgraph.run import GraphRun
 
 def restore_rejected(run: GraphRun, channels: dict[str, Any]) -> set[str]:
     """Replace the channels of the outermost graph whose values its state's class rejects. Return their names."""
-    builder = run.builder
-    schema = getattr(builder, "state_schema", None)
+    schema = getattr(run.builder, "state_schema", None)
     is_checked = isinstance(schema, type) and (issubclass(schema, BaseModel) or is_dataclass(schema))
-    current = {key: channels[key] for key in builder.schemas[schema] if key in channels} if is_checked else {}
+    current = {key: channels[key] for key in run.builder.schemas[schema] if key in channels} if is_checked else {}
     if not current or _accepts(schema, current):
         return set()
 

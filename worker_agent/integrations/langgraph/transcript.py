@@ -57,9 +57,8 @@ class ThreadEventBuilder:
         parent = node.graph
         # A graph that a node's own code calls is private, because that code decides what becomes of its messages.
         subgraph = getattr(parent.compiled.nodes.get(node.name), "bound", None)
-        if not isinstance(subgraph, Pregel) or "messages" not in subgraph.output_channels:
-            return None
-        if "messages" not in parent.channels:
+        writes_messages = isinstance(subgraph, Pregel) and "messages" in subgraph.output_channels
+        if not writes_messages or "messages" not in parent.channels:
             return None
         shown = ShownGraph(subgraph, channels, depth=parent.depth + 1, may_end_run=parent.is_last(node.name))
         self.graphs[task_id] = shown

@@ -6,7 +6,7 @@ import json
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 import agents
 from agents import Agent, RunConfig, Runner, TResponseInputItem
@@ -101,22 +101,22 @@ class StreamedRun:
     async def _events(self, *, stream: bool | None, has_reader: bool) -> AsyncGenerator[agents.StreamEvent, None]:
         config = self._checked_config()
         current = RunnerCall(self._ctx, config=config, context=self._options.get("context"), has_reader=has_reader)
-        opening = await self._open(current, stream)
-        session = opening.session
+        items = to_jsonable_python(agents.ItemHelpers.input_to_new_input_list(self._input))
+        prompt = digest(items)
+        start = await self._open(current, items, stream=stream)
+        session = self._session
         agent = self._agent
-        start: Any = opening.input
         options = self._options | {"session": session}
         denials: Denials | None = None
         failing_once = Adapter(self._ctx).failing_once
         try:
             if session:
-                agent = await session._begin(current, agent, opening.stored_items)
+                agent = await session._begin(current, agent, items)
             current.seen = snapshot.snapshot(current.context)
             while True:  # The runner returns at each request for approvals, and is then called again.
-                token = await steps.draw_token(self._ctx, f"{self._agent.name}: run", digest(opening.stored_items))
+                token = await steps.draw_token(self._ctx, f"{self._agent.name}: run", prompt)
                 current.token = token.value
                 if not current.swap_check:
-                    prompt = digest(opening.stored_items)
                     current.swap_check = SwapCheck(self._ctx, self._agent.name, token=token.value, prompt=prompt)
                 # Disable tracing in a replay, because the attempt that began this part has uploaded its trace.
                 current.config = replace(config, tracing_disabled=config.tracing_disabled or not token.is_new)
@@ -147,7 +147,12 @@ class StreamedRun:
                 await Internals(self._ctx).refuse_turn()
             raise
         finally:
-            await self._close(current, session)
+            if current.result and not current.result.is_complete:
+                current.result.cancel()
+            if session and session._run is current:
+                session._run = None
+            if self._config is None:  # The default provider belongs to this run alone.
+                await current.config.model_provider.aclose()
 
     def _checked_config(self) -> RunConfig:
         """Return the run's configuration. Raises PermanentError for what a replay could not repeat."""
@@ -162,28 +167,26 @@ class StreamedRun:
             raise PermanentError("a replay would lose the messages of an input_queue; post them to a thread instead")
         return config
 
-    async def _open(self, current: RunnerCall, stream: bool | None) -> _Opening:
-        """Decide whether the run replies to the user's message, and if so, give it the attachments."""
+    async def _open(self, current: RunnerCall, items: list[Json], *, stream: bool | None) -> Any:
+        """Decide whether the run replies to the user's message. Return the runner's input, then with attachments."""
         adapter = Adapter(self._ctx)
-        session = self._session
-        items = to_jsonable_python(agents.ItemHelpers.input_to_new_input_list(self._input))
         if not self._ctx.thread:
             current.stream = bool(stream)
         is_nested = bool(current_call.get() or steps.is_in_agent_run.get() or adapter.step_name)
         if is_nested or not adapter.is_in_conversation:
-            return _Opening(self._input, items, session)
+            return self._input
 
         may_be_reply = (current.has_reader or stream is not False) and self._agent.output_type in (None, str)
         # In a conversation's first turn, `previous_response_id` is None.
         provider_has_history = bool(self._options.get("conversation_id")) or "previous_response_id" in self._options
-        if may_be_reply and isinstance(self._input, str) and not session and not provider_has_history:
+        if may_be_reply and isinstance(self._input, str) and not self._session and not provider_has_history:
             raise InvalidRequest(
                 "an agent runs without a history in a conversation; pass session=StateSession(ctx) to answer with it. "
                 'To send only a text, pass stream=False, or the input [{"role": "user", "content": text}]'
             )
-        is_shown = session or stream or (may_be_reply and provider_has_history)
+        is_shown = self._session or stream or (may_be_reply and provider_has_history)
         if not is_shown:
-            return _Opening(self._input, items, session)
+            return self._input
 
         if self._ctx.thread:
             current.transcript = ToolCallTracker(adapter)
@@ -192,8 +195,7 @@ class StreamedRun:
         else:
             files = adapter.client_files()
         # Files are stored only with the reply, or one that the provider refuses would fail every later turn.
-        sent = [with_files(self._input, files)] if files and isinstance(self._input, str) else items
-        return _Opening(sent, items, session)
+        return [with_files(self._input, files)] if files and isinstance(self._input, str) else items
 
     async def _ask(self, current: RunnerCall, state: agents.RunState[Any], denials: Denials) -> None:
         """Get the decisions on some tool calls, and enter them in the state from which the runner continues."""
@@ -236,24 +238,6 @@ class StreamedRun:
         result.final_output = reply_for_silence(each.tool_name or "a hosted tool" for each in calls)
         if current.emits_text:
             await self._ctx.emit(result.final_output)
-
-    async def _close(self, current: RunnerCall, session: StateSession | None) -> None:
-        if current.result and not current.result.is_complete:
-            current.result.cancel()
-        if session and session._run is current:
-            session._run = None
-        if self._config is None:  # The default provider belongs to this run alone.
-            await current.config.model_provider.aclose()
-
-
-class _Opening(NamedTuple):
-    """The input and the session with which a turn starts."""
-
-    input: Any
-    """The input for the SDK's runner: a string, or a list of input items with any attachments."""
-    stored_items: list[Json]
-    """The input items to store in the session: `input` without the attachments."""
-    session: StateSession | None
 
 
 def _arguments(item: agents.ToolApprovalItem) -> Any:

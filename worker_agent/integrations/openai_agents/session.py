@@ -72,28 +72,18 @@ class StateSession(agents.SessionABC):
         state = conversation.state
         current.turn = TurnLog(self._log, digest(items), base=state)
         if self._resume:
-            carried = _CarriedAgent(current, agent, state)
-            current.turn.state = carried.changes
-            current.agent = agent = carried.first_agent
+            key = _AGENT_KEY_PREFIX + agent.name
+            first = _find_agent(agent, state.get(key))
+
+            def changes() -> Json:
+                """Return the agent with which the next turn starts, if any turn has handed off."""
+                last = current.agent or first
+                return {} if first is agent and last is agent else {key: last.name}
+
+            current.turn.state = changes
+            current.agent = first
         await current.turn.save(items)
-        return agent
-
-
-class _CarriedAgent:
-    """Remembers which agent a turn has handed off to, so that the next turn starts with that agent."""
-
-    def __init__(self, current: RunnerCall, given_agent: Agent[Any], state: Json) -> None:
-        self._current = current
-        self._given_agent = given_agent
-        self._agent_key = _AGENT_KEY_PREFIX + given_agent.name
-        self.first_agent = _find_agent(given_agent, state.get(self._agent_key))
-
-    def changes(self) -> Json:
-        """Return the state that this turn has changed so far."""
-        last_agent = self._current.agent or self.first_agent
-        if last_agent is not self._given_agent or self.first_agent is not self._given_agent:
-            return {self._agent_key: last_agent.name}
-        return {}
+        return current.agent or agent
 
 
 def results_of(items: Any) -> Json:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any
 
 from coordinator.apps.threads.model import PHONE_THREAD
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.extras import requires_extra
-from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.accounts import ModelName
 from worker_agent.runtime.llm.chat.request import NO_THINKING, ChatRequest, Tool
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
@@ -39,6 +39,9 @@ with requires_extra("llm", "ConfiguredModel"):
     from worker_agent.runtime.llm.chat.conversation import Conversation
     from worker_agent.runtime.llm.chat.settings import request_settings
     from worker_agent.runtime.llm.library.failures import translate
+
+_catalog_of = lru_cache(maxsize=1)(Catalog)
+"""Returns the models of the process's HTTP client. Their requests are metered like those of an app's own client."""
 
 
 class ConfiguredModel(AbstractCapability[Any]):
@@ -86,27 +89,13 @@ def _without_private_parts(response: ModelResponse) -> ModelResponse:
     return replace(response, parts=kept)
 
 
-class _Models:
-    """The models of one process. Their requests are metered like those of an app's own client."""
-
-    def __init__(self, settings: SdkSettings) -> None:
-        self.catalog: Catalog | None = None
-
-    async def close(self) -> None:
-        """Do nothing. The connections are those of `ModelEndpoint`."""
-
-
 async def _current_model() -> Model:
     """Return the model that is being tried, or else `llm.model`. Raises ConfigError or InvalidRequest."""
-    resources = Internals(current_context()).resources
-    endpoint = resources.get(ModelEndpoint)
-    http = await endpoint.http()
-    models = resources.get(_Models)
-    if models.catalog is None:
-        models.catalog = Catalog(http)
+    endpoint = Internals(current_context()).resources.get(ModelEndpoint)
+    catalog = _catalog_of(await endpoint.http())
     full_name = tried_model.get() or endpoint.settings.model
     name = endpoint.accounts.parse(full_name)
-    model = await models.catalog.get(name, endpoint.accounts.get(name.provider))
+    model = await catalog.get(name, endpoint.accounts.get(name.provider))
     return _WithDefaults(model, full_name, name, defaults=endpoint.settings)
 
 

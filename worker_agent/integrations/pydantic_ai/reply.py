@@ -67,18 +67,14 @@ def think_little(request: ModelRequestContext) -> None:
         request.model_settings = {**settings, "thinking": False}
 
 
-async def emit_text(_run: RunContext[Any], events: AsyncIterable[parts.AgentStreamEvent]) -> None:
+async def emit_text(_run: RunContext[Any] | None, events: AsyncIterable[parts.AgentStreamEvent]) -> None:
     """Stream the model's text to the task's caller. Pass this as the `event_stream_handler` of `Durability`.
 
     Args:
         _run: Passed by Pydantic AI, and not used.
         events: The events of one model call.
     """
-    await _emit(events)
-
-
-async def _emit(events: AsyncIterable[parts.AgentStreamEvent]) -> None:
-    """Read all events, and emit their text unless the run is outside a task, or is not the one that a thread shows."""
+    # A run outside a task emits nothing, nor does one that its thread does not show.
     transcript = current_reply.get()
     adapter = Adapter(current_context()) if current_owner.get().context else None
     if adapter and adapter.ctx.thread and not (transcript and transcript.is_speaking):
@@ -102,5 +98,5 @@ class Streaming(WrapperModel):
 
     async def request(self, *args: Any, **kwargs: Any) -> parts.ModelResponse:
         async with self.wrapped.request_stream(*args, **kwargs) as stream:
-            await _emit(stream)
+            await emit_text(None, stream)
         return stream.get()
