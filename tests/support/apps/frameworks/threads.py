@@ -15,6 +15,7 @@ from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolRetryMiddleware
 from langchain_core.tools import tool
 from langchain_openai import ChatOpenAI
+from langgraph.graph import START, MessagesState, StateGraph
 from pydantic_ai.capabilities import Hooks
 from pydantic_ai.messages import PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 
@@ -28,7 +29,7 @@ from worker_agent.integrations.openai_agents import StateSession, run, run_strea
 from worker_agent.integrations.pydantic_ai import Durability, History, emit_text
 
 FRAMEWORKS = ["pydantic_ai", "openai_agents", "langgraph"]
-TURNS = [f"{framework}.{kind}" for framework in FRAMEWORKS for kind in ("turn", "reader")]
+TURNS = [f"{framework}.{kind}" for framework in FRAMEWORKS for kind in ("turn", "reader")] + ["langgraph.team"]
 SYSTEM = "Be brief."
 
 
@@ -131,7 +132,7 @@ def chat_model() -> ChatOpenAI:
 
 
 @cache
-def graph(interrupt_mode: Any = "batched", **options: Any) -> Any:
+def graph(interrupt_mode: Any = "batched", *, is_node: bool = False, **options: Any) -> Any:
     @tool
     async def delegate(input: str) -> str:
         """Ask another agent."""
@@ -143,12 +144,20 @@ def graph(interrupt_mode: Any = "batched", **options: Any) -> Any:
         ToolRetryMiddleware(max_retries=0, on_failure=str),
     ]
     tools = [tool(work), tool(pay), delegate]
-    return durable(create_agent(chat_model(), tools, system_prompt=SYSTEM, middleware=middleware), **options)
+    agent: Any = create_agent(chat_model(), tools, system_prompt=SYSTEM, middleware=middleware)
+    if is_node:
+        agent = StateGraph(MessagesState).add_node("agent", agent).add_edge(START, "agent").compile()
+    return durable(agent, **options)
 
 
 @app.task(name="langgraph.turn", serial="thread", chat=True)
 async def graph_turn(message: str) -> str:
     return str((await graph().ainvoke({"messages": [("user", message)]}))["messages"][-1].text)
+
+
+@app.task(name="langgraph.team", serial="thread")
+async def team_turn(message: str) -> str:
+    return str((await graph(is_node=True).ainvoke({"messages": [("user", message)]}))["messages"][-1].text)
 
 
 @app.task(name="langgraph.reader", serial="thread")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -14,6 +14,7 @@ import requests
 from coordinator.api.v1.state_pb2 import ScanRequest
 from coordinator.client import ClusterClient, Retraction
 from coordinator.common.config.sdk import SandboxSettings
+from coordinator.common.model.errors import TaskFailed
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, rehearse_test_app, wait_for_instances
 from tests.support.apps.frameworks.threads import FRAMEWORKS, TURNS, outline
@@ -252,6 +253,36 @@ def test_a_turn_outlasts_an_outage_and_a_cancellation(client: ClusterClient, mod
     task.cancel()
     assert client.tasks.submit(chat, {"message": "more"}, user=job).result(WAIT_S)["text"] == "2: more"
     assert str(model.requests[-1]).count(f"worked at {job}/refund") == 1
+
+
+def converse(client: ClusterClient, name: str, user: str, *messages: str) -> list[str]:
+    """Return the outline of a thread after some turns, which may fail."""
+    for message in messages:
+        with suppress(TaskFailed):
+            client.threads.post(name, message, user=user, thread="a").result(WAIT_S)
+    return outline(client.threads.read("a", user=user).events)
+
+
+def test_a_thread_goes_on_after_text_before_a_streamed_call(client: ClusterClient, job: str) -> None:
+    message = script(job, [say("let me see"), call("work", place=f"{job}/work")])
+    assert converse(client, "pydantic_ai.run_stream", job, message, "more") == [
+        *("assistant let me see work", "tool worked", "end succeeded"),
+        *("assistant 2: more", "end succeeded"),
+    ]
+
+
+def test_a_blocked_reply_is_neither_shown_nor_found(client: ClusterClient, job: str) -> None:
+    message = script(job, "the SECRET is out").replace("SECRET", r"\u0053ECRET")  # Only the reply has the word.
+    assert converse(client, "openai_agents.guarded", job, message) == ["assistant Sorry.", "end succeeded"]
+    assert not client.threads.search("SECRET", user=job).matches
+
+
+def test_a_thread_goes_on_after_a_stopped_question_and_a_rejected_value(client: ClusterClient, job: str) -> None:
+    lines = converse(client, "langgraph.tweet", job, "hi", "stop", "hi", "far too long a tweet", "hi", "short")
+    assert [each for each in lines if each != "end succeeded"] == [
+        *("assistant Tweet?", "assistant Stopped.", "assistant Tweet?", "end failed"),
+        *("assistant Tweet?", "assistant Posted short."),
+    ]
 
 
 def stored_bytes(client: ClusterClient, user: str) -> tuple[int, int]:
