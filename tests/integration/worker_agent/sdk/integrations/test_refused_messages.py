@@ -344,7 +344,7 @@ async def test_an_edit_of_a_refused_message_is_checked_again() -> None:
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_a_denials_reason_is_dropped_if_the_turn_began_with_a_guard(framework: str, is_guarded: bool) -> None:
     """A deployment adds or removes the guard between two denials, and the turn still replays."""
-    model = StandInModel([PAYMENT, PAYMENT], default=answer)
+    model = StandInModel([PAYMENT, ToolCall("pay", {"amount": 6})], default=answer)
     async with Chat(partial(make_turn, framework), model, guard=guard if is_guarded else None) as chat:
         turn = await post(chat, "pay")
         for _ in range(2):
