@@ -42,11 +42,18 @@ class File(NamedTuple):
 
 
 class ThreadCalls:
-    """Has the router's permissions. Methods raise Refused for an unknown thread, and the router's errors."""
+    """Has the router's permissions. Methods raise Refused for an unknown thread, and the router's errors.
 
-    def __init__(self, router: TaskRouter, user: str, *, retries_when_busy: bool = False) -> None:
+    Args:
+        takes_plain_json: All arguments have been parsed from JSON, so they need no conversion.
+    """
+
+    def __init__(
+        self, router: TaskRouter, user: str, *, retries_when_busy: bool = False, takes_plain_json: bool = False
+    ) -> None:
         check_key(user, "user")
         self._retries_when_busy = retries_when_busy
+        self._takes_plain_json = takes_plain_json
         self.router = router
         self.user = user
 
@@ -160,7 +167,7 @@ class ThreadCalls:
     ) -> task_pb2.SubmitOutcome:
         catalog = await self.router.catalog.get(lambda each: task in each.tasks)
         model.check_thread_id(thread)  # Before an upload, not after it.
-        encoded = model.turn_arguments(catalog, task, message, arguments)
+        encoded = model.turn_arguments(catalog, task, message, arguments, is_plain=self._takes_plain_json)
         # Large arguments never enter the submission, because protobuf keeps the memory of a field that is replaced.
         encoded = await transfer.store_value(self.router.blobs(self.user), encoded, PAYLOAD_INLINE_BYTES_MAX)
         submission = model.turn_submission(

@@ -17,7 +17,7 @@ from coordinator.common.model.options import DAY_S
 from coordinator.common.model.scope import Scope
 from coordinator.features.blobs.reference import NAME_PREFIX, Reference, parse_reference
 from coordinator.features.tasks.model import find_definition
-from coordinator.features.tasks.payloads import arguments_to_json
+from coordinator.features.tasks.payloads import arguments_to_json, plain_to_json
 
 MESSAGE_BYTES_MAX = 1 << 20
 ATTACHMENTS_MAX = 20
@@ -228,8 +228,13 @@ def message_arguments(parameters: Container[str], text: str) -> dict[str, Any]:
     return {name: value for name, value in given.items() if name in parameters}
 
 
-def turn_arguments(catalog: Catalog, task: str, message: ThreadEvent, arguments: Mapping[str, Any] | None) -> str:
+def turn_arguments(
+    catalog: Catalog, task: str, message: ThreadEvent, arguments: Mapping[str, Any] | None, *, is_plain: bool = False
+) -> str:
     """Return the arguments of a message's turn as JSON.
+
+    Args:
+        is_plain: `arguments` have been parsed from JSON, so they need no conversion.
 
     Raises:
         InvalidRequest: The task is unknown or takes no message, or the message is invalid.
@@ -238,8 +243,9 @@ def turn_arguments(catalog: Catalog, task: str, message: ThreadEvent, arguments:
     parameters = json.loads(find_definition(catalog, task).arguments_schema or "{}").get("properties", {})
     if not (given := message_arguments(parameters, message.text)):
         raise InvalidRequest(f"task {task!r} takes no message; give it a parameter `message: str`")
+    encode = plain_to_json if is_plain else arguments_to_json
     try:
-        return arguments_to_json({**(arguments or {}), **given})
+        return encode({**(arguments or {}), **given})
     except ValueError as error:
         raise InvalidArguments(f"cannot encode the arguments of {task!r} as JSON: {error}") from None
 

@@ -32,6 +32,16 @@ def to_json(value: object, *, converts_keys: bool = False) -> str:
     return text
 
 
+def plain_to_json(value: object) -> str:
+    """Like `to_json`, for a value that has been parsed from JSON. It is not walked in Python. Raises ValueError."""
+    try:
+        text = _encode(value)
+    except RecursionError as error:
+        raise ValueError(str(error)) from None
+    text.encode()  # Refuses lone surrogates.
+    return text
+
+
 def arguments_to_json(arguments: Mapping[str, Any]) -> str:
     """Return a task's arguments as JSON text, with a list of their models' unset fields. Raises ValueError."""
     text = to_json(arguments)
