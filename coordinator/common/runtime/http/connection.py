@@ -36,6 +36,8 @@ PROGRESS_BYTES = 64 << 10
 """A streamed body has BODY_S for each piece of this size."""
 WRITE_S = 30.0
 """How long a full send buffer may stay full, and the time for a connection's last response."""
+SEND_BUFFER_BYTES = 64 << 10
+"""A handler's writes wait beyond this. It is the default without TLS, and an eighth of that with it."""
 IDLE_S = 150.0
 """Longer than the usual proxies keep an idle connection, so that they do not reuse one just as it closes."""
 
@@ -96,6 +98,9 @@ class HttpConnection(asyncio.Protocol):
     async def open(self, tls: ssl.SSLContext | None) -> None:
         """Create the transport, after the TLS handshake if there is one."""
         try:
+            if hasattr(socket, "TCP_USER_TIMEOUT"):
+                # Only the kernel knows that a peer has vanished, or takes none of the end of a response.
+                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(WRITE_S * 1000))
             await self._loop.connect_accepted_socket(lambda: self, self._socket, ssl=tls)
         except OSError:
             self._closed("the TLS handshake failed" if tls else "")
@@ -272,6 +277,7 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
+        self._transport.set_write_buffer_limits(SEND_BUFFER_BYTES)
         self.http.connection_made(transport)
         if self._on_close is None:
             self._transport.abort()

@@ -4,9 +4,9 @@ Nothing is decompressed, and `HttpConnection` limits each connection. This modul
 
 - A new connection is *anonymous*. If there are too many, it displaces the oldest, so strangers cannot fill the port.
 - It is *kept* once a request on it is admitted. If there are too many, the port dismisses an idle one, or else one
-  whose refusal is being held. Failing both, it refuses the new request. A dismissed connection is anonymous again.
+  whose request is queued. Failing both, it refuses the new request. A dismissed connection is anonymous again.
 
-Invariant: an admitted request is never closed to make room.
+Invariant: an admitted request is never closed to make room. A queued one has done nothing yet, and is refused.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import logging
 import socket
 import ssl
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
 
 from aiohttp import web
@@ -33,9 +33,9 @@ from coordinator.common.runtime.sockets import accept_forever, listen
 BACKLOG = 4_096
 ANONYMOUS_MAX = 512
 CALLER_BODY_BYTES_MAX = 64 << 20
-"""The buffered bodies of one caller's open requests."""
+"""The buffered bodies of one caller's open requests, and of their responses."""
 PORT_BODY_BYTES_MAX = 8 * CALLER_BODY_BYTES_MAX
-"""Those of all callers, since anybody may be able to sign up. Only `hold_body` applies it, so small requests go on."""
+"""Those of all callers, since anybody may be able to sign up. Small requests go on regardless."""
 PAUSE_S = 0.04
 """The pause after 10 ms of work during a flood. A heartbeat needs many loop iterations, so most must be short."""
 LINGER_S = 2.0
@@ -78,8 +78,8 @@ class _Load:
     """One caller's open requests."""
 
     requests: int = 0
-    held_refusals: int = 0
-    """How many of the requests only wait to be refused. The port can end those, so they use none of its share."""
+    queued: int = 0
+    """How many requests wait to begin or to be refused. The port can end those, so they use none of its share."""
     body_bytes: int = 0
 
     def describe(self, caller: str) -> str:
@@ -119,8 +119,8 @@ class HttpListener:
         """An ordered set, oldest first. All other connections are kept."""
         self._idle_since_s: dict[HttpConnection, float] = {}
         """The kept connections that have no admitted request, oldest first."""
-        self._holds: dict[HttpConnection, asyncio.Event] = {}
-        """The kept connections whose refusal is being held, oldest first. Setting the event ends the hold."""
+        self._queued: dict[HttpConnection, asyncio.Timeout] = {}
+        """The kept connections whose request is queued, oldest first, each with the time limit of its wait."""
         self._loads: dict[str, _Load] = {}
         self._body_bytes: dict[HttpConnection, int] = {}
         """What each admitted request may have in memory."""
@@ -231,9 +231,11 @@ class HttpListener:
         if idlest and now_s - self._idle_since_s[idlest] >= LAST_REQUEST_S:
             dismissed = idlest
             del self._idle_since_s[dismissed]
-        elif self._holds:
-            dismissed = next(iter(self._holds))
-            self._holds.pop(dismissed).set()
+        elif self._queued:
+            dismissed = next(iter(self._queued))
+            timeout = self._queued.pop(dismissed)
+            if not timeout.expired():
+                timeout.reschedule(0)
         else:
             return False
         # It takes the newcomer's place, because its last response may still be on its way.
@@ -244,7 +246,7 @@ class HttpListener:
     def _forget(self, connection: HttpConnection, reason: str) -> None:
         self._anonymous.pop(connection, None)
         self._idle_since_s.pop(connection, None)
-        self._holds.pop(connection, None)
+        self._queued.pop(connection, None)
         del self._connections[connection.http]
         if reason:
             self._on_refusal("connection", "HTTP", reason, connection.address)
@@ -283,8 +285,8 @@ class HttpListener:
         load = self._loads.get(caller, _Load())
         # Nothing takes a place back from a caller, so each must leave as many as it has: one alone gets half.
         admitted_count = len(self._body_bytes)
-        places_left = self._kept_max - (admitted_count - len(self._holds))
-        places_taken = load.requests - load.held_refusals
+        places_left = self._kept_max - (admitted_count - len(self._queued))
+        places_taken = load.requests - load.queued
         if places_taken and places_taken >= places_left:
             raise self._refusal(connection, load.describe(caller))
         if request.body_exists and load.body_bytes >= CALLER_BODY_BYTES_MAX:
@@ -293,9 +295,7 @@ class HttpListener:
             raise self._refusal(connection, "the server has too many connections; try again")
         self._anonymous.pop(connection, None)
         self._idle_since_s.pop(connection, None)
-        # The connection reads this much ahead of the handler.
-        read_ahead_bytes = min(request.content_length or request.client_max_size, request.client_max_size)
-        body_bytes = read_ahead_bytes if request.body_exists else 0
+        body_bytes = _read_ahead_bytes(request)
         self._loads[caller] = load
         load.requests += 1
         load.body_bytes += body_bytes
@@ -304,34 +304,33 @@ class HttpListener:
         connection.caller = caller
         connection.authenticate(request)
 
-    async def _hold_refusal(self, request: web.Request, hold_s: float) -> None:
+    @asynccontextmanager
+    async def _queue(self, request: web.Request, timeout_s: float) -> AsyncIterator[None]:
         connection = self._connections.get(request.protocol)
         if connection is None:
-            return
-        ended = asyncio.Event()
-        self._holds[connection] = ended
+            raise TimeoutError
         load = self._loads[connection.caller]
-        load.held_refusals += 1
-        timer = asyncio.get_running_loop().call_later(hold_s, ended.set)
-        try:
-            await ended.wait()
-        finally:
-            timer.cancel()
-            load.held_refusals -= 1
-            self._holds.pop(connection, None)
+        async with asyncio.timeout(timeout_s) as timeout:
+            self._queued[connection] = timeout
+            load.queued += 1
+            try:
+                yield
+            finally:
+                load.queued -= 1
+                self._queued.pop(connection, None)
 
     def _hold_body(self, request: web.Request, size_bytes: int) -> None:
         connection = self._connections.get(request.protocol)
         if connection is None:
             raise ConnectionResetError
+        size_bytes = max(size_bytes, _read_ahead_bytes(request))
         added_bytes = size_bytes - self._body_bytes[connection]
-        if added_bytes <= 0:
-            return
         load = self._loads[connection.caller]
-        if load.body_bytes + added_bytes > CALLER_BODY_BYTES_MAX:
+        if added_bytes > 0 and load.body_bytes + added_bytes > CALLER_BODY_BYTES_MAX:
             raise self._refusal(connection, load.describe(connection.caller))
-        if self._body_bytes_total + added_bytes > PORT_BODY_BYTES_MAX:
-            raise self._refusal(connection, "the server is receiving too many large requests; try again")
+        is_large = size_bytes > request.client_max_size
+        if added_bytes > 0 and is_large and self._body_bytes_total + added_bytes > PORT_BODY_BYTES_MAX:
+            raise self._refusal(connection, "the server is handling too many large requests; try again")
         load.body_bytes += added_bytes
         self._body_bytes[connection] = size_bytes
         self._body_bytes_total += added_bytes
@@ -361,6 +360,13 @@ class HttpListener:
 _LISTENER = web.AppKey("listener", HttpListener)
 
 
+def _read_ahead_bytes(request: web.Request) -> int:
+    """Return how much of a body the connection reads ahead of the handler."""
+    if not request.body_exists:
+        return 0
+    return min(request.content_length or request.client_max_size, request.client_max_size)
+
+
 def admit_caller(request: web.Request, caller: str) -> None:
     """Count a request as an authenticated caller's, and let its body in. Further calls do nothing.
 
@@ -370,13 +376,23 @@ def admit_caller(request: web.Request, caller: str) -> None:
     request.app[_LISTENER]._admit(request, caller)
 
 
+def queued(request: web.Request, timeout_s: float) -> AbstractAsyncContextManager[None]:
+    """Return the context in which an admitted request waits to begin.
+
+    It raises TimeoutError after `timeout_s`, or earlier if the port needs the room. The handler must then refuse.
+    """
+    return request.app[_LISTENER]._queue(request, timeout_s)
+
+
 async def hold_refusal(request: web.Request, hold_s: float) -> None:
     """Delay the refusal of an admitted request, to slow its caller down. Return early if the port needs the room."""
-    await request.app[_LISTENER]._hold_refusal(request, hold_s)
+    with suppress(TimeoutError):
+        async with queued(request, hold_s):
+            await asyncio.Future()
 
 
 def hold_body(request: web.Request, size_bytes: int) -> None:
-    """Count an admitted request as keeping this much of its body in memory, until its handler returns.
+    """Count an admitted request as keeping this much in memory, until the next call or until its handler returns.
 
     Raises:
         Overloaded: The caller or the port has no room for that.
