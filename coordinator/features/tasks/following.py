@@ -20,9 +20,8 @@ CHECK_S = 1.0
 """How often the shard map is checked, because a frozen or cut-off owner cannot end a stream."""
 IDLE_CHECKS = 5
 MAP_TIMEOUT_S = 2.0
-UNREAD_MAX = 256
 UNREAD_BYTES_MAX = 2 << 20
-"""The most bytes of unread updates that a subscription buffers.
+"""The most bytes of updates that a subscription buffers by default, while its reader is busy.
 
 A reader that is further behind is unsubscribed. It continues from stored output when it has caught up.
 """
@@ -31,11 +30,13 @@ A reader that is further behind is unsubscribed. It continues from stored output
 class Subscription:
     """One caller's subscription, and the updates that it has not read yet."""
 
-    def __init__(self, stream: FollowStream, number: int, key_hash: int) -> None:
+    def __init__(self, stream: FollowStream, number: int, key_hash: int, unread_bytes_max: int) -> None:
         self.stream = stream
         self.number = number
         self.key_hash = key_hash
-        self._unread: deque[TaskUpdate] = deque()
+        self._unread_bytes_max = unread_bytes_max
+        self._unread: TaskUpdate | None = None
+        """All unread updates, merged."""
         self._unread_bytes = 0
         self._error: CoordinatorError | None = None
         self._waiter: asyncio.Future[None] | None = None
@@ -45,13 +46,18 @@ class Subscription:
         if update.HasField("error"):
             self.fail(error_of_detail(update.error))
             return
-        self._unread.append(update)
+        if self._waiter is not None:
+            self._unread = update
+        else:
+            self._unread_bytes += update.ByteSize()
+            if self._unread_bytes > self._unread_bytes_max:
+                self.fail(Overloaded("the reader has fallen behind"))
+                return
+            if self._unread is None:
+                self._unread = TaskUpdate()  # The update itself would keep its whole frame in memory.
+            self._unread.MergeFrom(update)
         if update.HasField("task"):
             del self.stream.subscriptions[self.number]
-        elif self._waiter is None:
-            self._unread_bytes += update.ByteSize()
-            if len(self._unread) > UNREAD_MAX or self._unread_bytes > UNREAD_BYTES_MAX:
-                self.fail(Overloaded("the reader has fallen behind"))
         self._wake()
 
     def fail(self, error: CoordinatorError) -> None:
@@ -72,14 +78,14 @@ class Subscription:
 
     async def next(self) -> TaskUpdate:
         """Wait for updates, and return all unread ones as one. Raises the error that ended the subscription."""
-        while not self._unread:
+        while self._unread is None:
             if self._error:
                 raise self._error
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
-        update, self._unread_bytes = self._unread.popleft(), 0
-        while self._unread:
-            update.MergeFrom(self._unread.popleft())
+        update = self._unread
+        self._unread = None
+        self._unread_bytes = 0
         return update
 
 
@@ -95,11 +101,13 @@ class FollowStream:
         self._requests: deque[FollowTasksRequest] = deque()
         self._has_requests = asyncio.Event()
 
-    def subscribe(self, wanted: TaskSubscription, key_hash: int, credential: TaskCredential | None) -> Subscription:
+    def subscribe(
+        self, wanted: TaskSubscription, key_hash: int, *, credential: TaskCredential | None, unread_bytes_max: int
+    ) -> Subscription:
         """Ask for a task's final record and perhaps its output, or for a thread's events."""
         sent = self.request().subscriptions.add(number=(number := next(self._numbers)), credential=credential)
         sent.MergeFrom(wanted)
-        subscription = self.subscriptions[number] = Subscription(self, number, key_hash)
+        subscription = self.subscriptions[number] = Subscription(self, number, key_hash, unread_bytes_max)
         return subscription
 
     def request(self) -> FollowTasksRequest:
