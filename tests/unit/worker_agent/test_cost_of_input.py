@@ -60,7 +60,7 @@ from worker_agent.runtime.llm.dialect import CHAT
 from worker_agent.runtime.llm.messages import trim_history
 from worker_agent.sdk.caller_history import read_caller_history
 from worker_agent.sdk.threads import SHOWN_CHARS_MAX
-from worker_agent.tasks.gateway.bodies import VALUES_MAX, check_values
+from worker_agent.tasks.gateway.bodies import VALUES_MAX, count_values
 from worker_agent.tasks.gateway.calls import sockets
 from worker_agent.tasks.gateway.calls.dialogue import Dialogue
 from worker_agent.tasks.gateway.calls.speech import Utterance, count_heard
@@ -294,9 +294,7 @@ def nested_twins(depth: int) -> None:
 LINEAR: dict[str, list[Place]] = {
     # In a shard worker or its gateway.
     "a user's id": texts(check_user_id, "\u200d"),
-    "a JSON body": texts(
-        lambda text: check_values(text.encode() + b" " * 200_000), '"', "\\", "[", bytes_max=BODY_BYTES_MAX
-    ),
+    "a JSON body": texts(lambda text: count_values(text.encode()), '"', "\\", "[", bytes_max=BODY_BYTES_MAX),
     "a request of Chat Completions": conversation(chat_completion, 1_600),
     "an answer in Chat Completions": texts(chat_answer, " ", bytes_max=BODY_BYTES_MAX // 2)
     + texts(chat_answer, " ", start="yes", bytes_max=BODY_BYTES_MAX // 2),

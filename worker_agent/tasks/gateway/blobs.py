@@ -1,4 +1,4 @@
-"""Stream large bodies between HTTP and the blob service. The gateway never holds or parses one as a whole."""
+"""Read bodies, and stream large ones between HTTP and the blob service without holding them as a whole."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ from contextlib import aclosing, suppress
 from aiohttp import web
 
 from coordinator.common.model.errors import CoordinatorError, InvalidArguments, InvalidRequest, PayloadTooLarge
-from coordinator.common.runtime.http.listener import stream_body
+from coordinator.common.runtime.http.listener import hold_body, stream_body
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, VALUE_BYTES_MAX, Reference, split_reference
 from coordinator.features.blobs.transfer import BlobStore
 from worker_agent.tasks.gateway import schema
+from worker_agent.tasks.gateway.bodies import check_value_count, count_values
+from worker_agent.tasks.gateway.usage import FREE_BYTES_MAX, usage_of
 
 Piece = bytes | Reference
 """Part of a response body: literal bytes, or a reference to a blob whose content is streamed in its place."""
@@ -23,11 +25,36 @@ async def read_body(request: web.Request) -> AsyncGenerator[bytes, None]:
     """Yield a request's body. Raises InvalidRequest, or ConnectionError if it is cut off."""
     if request.headers.get("Content-Encoding", "identity") != "identity":
         raise InvalidRequest("the request body has a Content-Encoding; send it uncompressed")
+    usage = usage_of(request)
+    if not request.content.is_eof():
+        usage.return_room()
     try:
         async for data in stream_body(request):
+            if len(data) > FREE_BYTES_MAX:
+                await usage.charge(len(data))
             yield data
     except web.RequestPayloadError:
         raise InvalidRequest("the request body is malformed or incomplete; send it again") from None
+
+
+async def read_limited(request: web.Request, bytes_max: int) -> bytes:
+    """Return a request's body once it may be parsed. Raises PayloadTooLarge, InvalidRequest or Overloaded."""
+    body = bytearray()
+    async with aclosing(read_body(request)) as parts:
+        async for part in parts:
+            body += part
+            # An announced length counts in full, so that a body that has been let in is not refused halfway.
+            size_bytes = max(len(body), request.content_length or 0)
+            if size_bytes > bytes_max:
+                raise PayloadTooLarge(f"the request body exceeds {bytes_max} bytes; send less")
+            hold_body(request, size_bytes)
+    usage = usage_of(request)
+    await usage.take_room(len(body))
+    if len(body) > FREE_BYTES_MAX:
+        value_count = count_values(body)
+        await usage.charge_parsing(len(body), value_count)
+        check_value_count(value_count)
+    return bytes(body)
 
 
 async def read_arguments(request: web.Request, store: BlobStore) -> str:
@@ -38,8 +65,13 @@ async def read_arguments(request: web.Request, store: BlobStore) -> str:
         body = request.content.read_nowait()
     else:
         body = await _read_or_upload(request, store)
+    usage = usage_of(request)
     if isinstance(body, Reference):
+        await usage.take_room()
         return str(body)
+    await usage.take_room(len(body))
+    if len(body) > FREE_BYTES_MAX:
+        await usage.charge(len(body), count_values(body))
     with suppress(UnicodeError):
         text = body.removeprefix(codecs.BOM_UTF8).decode()
         if not split_reference(text):  # A caller may not pass off a reference to a blob as its arguments.
@@ -83,15 +115,18 @@ def split_pieces(text: str) -> list[Piece]:
     ]
 
 
-async def write_pieces(response: web.StreamResponse, store: BlobStore, pieces: Iterable[Piece]) -> None:
+async def write_pieces(
+    request: web.Request, response: web.StreamResponse, store: BlobStore, pieces: Iterable[Piece]
+) -> None:
     """Send pieces, with the content of each reference in its place. Raises the errors of `download`."""
+    usage = usage_of(request)
     for piece in pieces:
         if isinstance(piece, bytes):
-            await response.write(piece)
+            await usage.send(response, piece)
             continue
         async with aclosing(transfer.download(store, piece)) as parts:
             async for part in parts:
-                await response.write(part)
+                await usage.send(response, part, is_json=False)
 
 
 async def respond(
@@ -102,7 +137,7 @@ async def respond(
     response.content_length = sum(len(each) if isinstance(each, bytes) else each.size_bytes for each in pieces)
     await response.prepare(request)
     try:
-        await write_pieces(response, store, pieces if request.method != "HEAD" else ())
+        await write_pieces(request, response, store, pieces if request.method != "HEAD" else ())
     except CoordinatorError:
         abort(request)
     return response

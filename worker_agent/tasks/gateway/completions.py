@@ -32,6 +32,7 @@ from coordinator.features.tasks.model import chat_error
 from coordinator.features.tasks.notices import OVER_BUDGET, QUOTA_TOO_SMALL
 from coordinator.features.tasks.router import TaskRouter, task_result
 from worker_agent.tasks.gateway import blobs, schema
+from worker_agent.tasks.gateway.blobs import read_limited
 from worker_agent.tasks.gateway.chat import replies
 from worker_agent.tasks.gateway.chat.answers import answer_question, find_still_asking
 from worker_agent.tasks.gateway.chat.questions import ask
@@ -39,9 +40,9 @@ from worker_agent.tasks.gateway.chat.request import InvalidParameter, make_turn,
 from worker_agent.tasks.gateway.chat.retries import has_own_key, turn_key
 from worker_agent.tasks.gateway.chat.text import Reasoning, ReplyText
 from worker_agent.tasks.gateway.responses import count_if_unserved, error_headers, json_response
-from worker_agent.tasks.gateway.room import return_room
 from worker_agent.tasks.gateway.routes import EVENT_STREAM, KEEPALIVE_S, TaskRoutes, audited, trace_context
-from worker_agent.tasks.gateway.threads import BODY_BYTES_MAX, PARSED_HERE_BYTES, parse_file, read_limited
+from worker_agent.tasks.gateway.threads import BODY_BYTES_MAX, PARSED_HERE_BYTES, parse_file
+from worker_agent.tasks.gateway.usage import Usage, usage_of
 from worker_agent.tasks.gateway.watched import RepeatedElsewhere, find_repeat, remaining_s
 
 QUIET_S = schema.WAIT_S_MAX
@@ -101,13 +102,15 @@ class ChatRoutes:
                     "or from POST /v1/tokens"
                 )
         turn = await _start_turn(request, router, scope=token.scope, user=user)
-        await return_room(request)
+        usage = usage_of(request)
+        usage.return_room()
         # The Python client also obeys X-Should-Retry when a body is cut off.
         headers = {"X-Request-Id": turn.task_id, "X-Should-Retry": "false", "X-Accel-Buffering": "no"}
         if turn.ignored:
             headers["X-Ignored-Parameters"] = ", ".join(turn.ignored)
         response = web.StreamResponse(headers=headers)
-        reply = _Reply(router, turn.task_id, model=turn.model, created=self._clock.wall_ms() // 1000, response=response)
+        created = self._clock.wall_ms() // 1000
+        reply = _Reply(router, turn.task_id, model=turn.model, created=created, response=response, usage=usage)
         reply.shown_outputs = turn.shown_outputs
         if not turn.is_streamed:
             await self._respond(request, reply)
@@ -146,19 +149,20 @@ class ChatRoutes:
         if not response.prepared:
             response.content_length = len(body)
             await response.prepare(request)
-        await response.write(body)
+        await reply.send(body)
 
     async def _stream(self, request: web.Request, reply: _Reply, include_usage: bool) -> None:
         response = reply.response
         response.content_type = EVENT_STREAM
         await response.prepare(request)
+        keep_alive = partial(usage_of(request).keep_alive, response, b": waiting\n\n")
         try:
-            end = await self._supervise(request, reply.stream(include_usage), partial(response.write, b": waiting\n\n"))
+            end = await self._supervise(request, reply.stream(include_usage), keep_alive)
         except ConnectionError:
             raise
         except Exception as error:
             end = _event(replies.describe_chat_error(error)[1])
-        await response.write(end)
+        await reply.send(end)
 
     async def _supervise(
         self, request: web.Request, work: Awaitable[bytes], keep_alive: Callable[[], Awaitable[None]]
@@ -181,9 +185,11 @@ class _Reply:
     """Follows one task, and encodes its reply."""
 
     def __init__(
-        self, router: TaskRouter, task_id: str, *, model: str, created: int, response: web.StreamResponse
+        self, router: TaskRouter, task_id: str, *, model: str, created: int, response: web.StreamResponse, usage: Usage
     ) -> None:
         self.response = response
+        self.send = partial(usage.send, response)
+        self._take_room = usage.take_room
         self.shown_outputs = 0
         """How many values the task had emitted when an earlier reply ended with its question."""
         self._router = router
@@ -233,14 +239,14 @@ class _Reply:
             outputs = [each for each in update.output if each.index > self.shown_outputs or each.retracted]
             reasoning = self._reasoning.advance(outputs)
             if reasoning:
-                await self.response.write(self._delta({"reasoning_content": reasoning}))
+                await self.send(self._delta({"reasoning_content": reasoning}))
             text = self._text.advance(outputs)
             if text:
-                await self.response.write(self._delta({"content": text}))
+                await self.send(self._delta({"content": text}))
             if update.notice:
-                await self.response.write(self._notice(update.notice))
+                await self.send(self._notice(update.notice))
 
-        await self.response.write(self._delta({"role": "assistant", "content": ""}))
+        await self.send(self._delta({"role": "assistant", "content": ""}))
         last = await self._follow(send)
         task = last.task
         if last.HasField("task"):
@@ -276,6 +282,7 @@ class _Reply:
         large = parse_reference(stored)
         if large:
             self._check_size(large.size_bytes)
+            await self._take_room(large.size_bytes)
         text = await load_value(self._router.blobs(task.user), stored)
         if text != "null" and not text.startswith('"'):
             raise TaskFailed(f"task {task.id} ({task.name}) did not return text; return a str or None")
@@ -338,7 +345,7 @@ async def _start_turn(request: web.Request, router: TaskRouter, *, scope: Scope,
     else:
         files = [await parse_file(*each) for each in turn.files]
         arguments = json.loads(turn.arguments)
-        calls = ThreadCalls(router, user)
+        calls = ThreadCalls(router, user, takes_plain_json=True)
         outcome = await calls.post(
             chat.model, thread, turn.text, files, message_id=key, arguments=arguments, options=submission
         )

@@ -25,8 +25,6 @@ from coordinator.common.model.errors import (
     CoordinatorError,
     Forbidden,
     InvalidRequest,
-    PayloadTooLarge,
-    TooBusy,
     Unauthenticated,
     UnknownTask,
     Unreachable,
@@ -41,19 +39,17 @@ from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.tasks.history import LogLine, Step
 from coordinator.features.tasks.model import parse_on_busy, parse_priority
 from coordinator.features.tasks.router import TaskRouter, describe_silent
-from coordinator.features.tasks.waits import new_signal, parse_value
+from coordinator.features.tasks.waits import SIGNAL_BYTES_MAX, new_signal, parse_value
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.openapi import openapi_document
-from worker_agent.tasks.gateway.pacing import WAIT_S_MAX, RequestPacer
 from worker_agent.tasks.gateway.responses import describe_error, encode_event, encode_output, json_response
-from worker_agent.tasks.gateway.room import TOKEN_USER, return_room, take_room
+from worker_agent.tasks.gateway.usage import Shares, Usage, UserUsage, usage_of
 from worker_agent.tasks.gateway.watched import remaining_s
 
 KEEPALIVE_S = 2.0
 """Interval at which a stream sends a comment, and checks its token again. It is half of `SILENCE_S_MAX`."""
 EVENT_STREAM = "text/event-stream"
 TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
-TOO_MANY_REQUESTS = "You are sending requests too quickly. Please try again in a few seconds."
 _PARSED_OPTIONS = ("wait_s", "priority", "on_busy")
 
 Query = TypeVar("Query", bound=schema.Query)
@@ -75,7 +71,7 @@ class TaskRoutes:
         self._webhook_paths = webhook_paths
         self._unrestricted_router = router
         self._verifier = verifier
-        self._pacer = RequestPacer()
+        self._shares = Shares()
         self._released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waits: set[asyncio.Timeout] = set()
 
@@ -154,9 +150,8 @@ class TaskRoutes:
             submission = _parse_submission(request, query)
             submission.is_interactive = is_streamed or query.wait_s > 0
             submission.arguments = await blobs.read_arguments(request, router.blobs(query.user))
-            await take_room(request, submission.ByteSize())
             outcome = await router.submit(submission)
-        await return_room(request)
+        usage_of(request).return_room()
         accepted = schema.Accepted(outcome.id, outcome.is_duplicate)
         if is_streamed:
             return await self._stream(request, router, outcome.id, encode_event("accepted", schema.encode(accepted)))
@@ -171,6 +166,8 @@ class TaskRoutes:
         _, router = await self.authorize(request, "GetTask")
         task_id = request.match_info["id"]
         query = parse_query(request, schema.WaitQuery)
+        if query.wait_s:
+            usage_of(request).return_room()
         task = await self.wait(router, task_id, remaining_s(request, query.wait_s)) or await router.get(task_id)
         return await _respond(request, router, schema.Task.from_proto(task))
 
@@ -184,12 +181,7 @@ class TaskRoutes:
         parse_query(request, schema.Query)
         task_id = request.match_info["id"]
         name = request.match_info["name"]
-        try:
-            value = parse_value(await request.read())
-        except web.HTTPRequestEntityTooLarge:
-            raise PayloadTooLarge("the request body exceeds the limit of a signal; send less") from None
-        except web.RequestPayloadError:
-            raise InvalidRequest("cannot read the request body; send uncompressed JSON") from None
+        value = parse_value(await blobs.read_limited(request, SIGNAL_BYTES_MAX))
         await router.signal(task_id, new_signal(name, value, request.headers.get("Idempotency-Key", "")))
         return json_response(schema.SignalAccepted(task_id, name))
 
@@ -229,25 +221,21 @@ class TaskRoutes:
         token = await self.check_token(request, method)
         # The user tokens of one service share its name, but not its share of the port.
         admit_caller(request, f"{token.name}/{token.scope.user}" if token.scope.user else token.name)
-        if token.scope.user:
-            request[TOKEN_USER] = token.scope.user
-            await self._pace(request, token.scope.user)
         credential = task_pb2.TaskCredential(token=bearer_secret(request))
-        return token, self._unrestricted_router.on_behalf_of(lambda: credential, hold=partial(hold_refusal, request))
+        meter = None
+        if token.scope.user:
+            usage = UserUsage(request, self._shares, token.scope.user)
+            await usage.begin()
+            meter = usage.charge_read
+        else:
+            Usage(request, self._shares, request.query.get("user", ""))
+        hold = partial(hold_refusal, request)
+        return token, self._unrestricted_router.on_behalf_of(lambda: credential, hold=hold, meter=meter)
 
     async def check_token(self, request: web.Request, method: str) -> Token:
         """Return a request's token if it allows `method`. An open stream repeats this, which is not a new request."""
         with audited(request, method):
             return await self._verifier.authorize(bearer_secret(request), f"/coordinator.v1.TaskService/{method}")
-
-    async def _pace(self, request: web.Request, user: str) -> None:
-        wait_s = self._pacer.reserve(user, asyncio.get_running_loop().time())
-        if wait_s is None:
-            # A flood ignores Retry-After, so quick refusals would fill the loop too.
-            await hold_refusal(request, WAIT_S_MAX)
-            raise TooBusy(TOO_MANY_REQUESTS, retry_after_s=WAIT_S_MAX)
-        if wait_s:
-            await asyncio.sleep(wait_s)
 
     async def wait(self, router: TaskRouter, task_id: str, wait_s: float) -> task_pb2.TaskInfo | None:
         """Wait up to `wait_s` for a task to finish, and return it. Return None on timeout or gateway shutdown."""
@@ -277,6 +265,9 @@ class TaskRoutes:
         headers: dict[str, str] | None = None,
     ) -> web.StreamResponse:
         """Send server-sent events until they end, the token no longer allows `method`, or the gateway stops."""
+        usage = usage_of(request)
+        if request.method == "GET":
+            usage.count_follower()
         response = web.StreamResponse(
             headers={"Content-Type": EVENT_STREAM, "X-Accel-Buffering": "no", **(headers or {})}
         )
@@ -284,7 +275,7 @@ class TaskRoutes:
         async def send() -> None:
             async with aclosing(chunks):
                 async for chunk in chunks:
-                    await response.write(chunk)
+                    await usage.send(response, chunk)
 
         await response.prepare(request)
         sender = asyncio.create_task(send())
@@ -292,7 +283,7 @@ class TaskRoutes:
             try:
                 while not await self.wait_or_release(sender, KEEPALIVE_S):
                     await self.check_token(request, method)
-                    await response.write(b": keepalive\n\n")
+                    await usage.keep_alive(response, b": keepalive\n\n")
                 if sender.done():
                     sender.result()
             finally:
@@ -301,7 +292,7 @@ class TaskRoutes:
         except ConnectionError:
             pass  # The caller is gone; the task continues.
         except Exception as error:
-            await response.write(encode_error(error))
+            await usage.send(response, encode_error(error))
         return response
 
     async def _stream(
@@ -341,7 +332,7 @@ async def _send_large_result(
 ) -> None:
     event = encode_event("done", schema.encode(schema.Task.from_proto(task))).decode()
     try:
-        await blobs.write_pieces(response, router.blobs(task.user), blobs.split_pieces(event))
+        await blobs.write_pieces(request, response, router.blobs(task.user), blobs.split_pieces(event))
     except CoordinatorError:
         blobs.abort(request)  # The caller discards the incomplete event, and reconnects.
 

@@ -13,14 +13,12 @@ from coordinator.api.conversion import from_proto
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
 from coordinator.apps.schedules.client import AsyncSchedulesClient
 from coordinator.apps.schedules.model import make_timing
-from coordinator.common.model.errors import (
-    InvalidArguments,
-    InvalidRequest,
-    PayloadTooLarge,
-)
+from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 from coordinator.features.auth.tokens.model import Token
+from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.tasks.model import parse_priority
 from worker_agent.tasks.gateway import schema
+from worker_agent.tasks.gateway.blobs import read_limited
 from worker_agent.tasks.gateway.responses import json_response
 from worker_agent.tasks.gateway.routes import TaskRoutes, audited, bearer_secret, parse_query, submitting
 
@@ -93,9 +91,8 @@ class ScheduleRoutes:
 
 async def _read_arguments(request: web.Request) -> str:
     """Return the body as text, because the task's owner parses and validates it."""
+    body = await read_limited(request, PAYLOAD_INLINE_BYTES_MAX)
     try:
-        return (await request.read()).decode("utf-8-sig")
-    except web.HTTPRequestEntityTooLarge:
-        raise PayloadTooLarge("the request body exceeds the limit of a schedule's arguments; send less") from None
-    except (UnicodeError, web.RequestPayloadError):
-        raise InvalidArguments("cannot read the request body; send an uncompressed JSON object in UTF-8") from None
+        return body.decode("utf-8-sig")
+    except UnicodeError:
+        raise InvalidArguments("cannot read the request body; send a JSON object in UTF-8") from None

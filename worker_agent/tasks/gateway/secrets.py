@@ -10,8 +10,9 @@ from coordinator.api.v1.task_pb2 import DeleteSecretRequest, ListSecretsRequest,
 from coordinator.apps.secrets.model import VALUE_BYTES_MAX, check_name
 from coordinator.common.model.keys import key_hash
 from worker_agent.tasks.gateway import schema
+from worker_agent.tasks.gateway.blobs import read_limited
 from worker_agent.tasks.gateway.responses import json_response
-from worker_agent.tasks.gateway.threads import ThreadRoutes, read_limited
+from worker_agent.tasks.gateway.threads import ThreadRoutes
 
 
 def secret_routes(threads: ThreadRoutes) -> list[web.RouteDef]:

@@ -36,11 +36,11 @@ from worker_agent.tasks.gateway.front_ends.routes import FrontEndRoutes
 from worker_agent.tasks.gateway.mcp.routes import McpRoutes
 from worker_agent.tasks.gateway.named_blobs import BlobRoutes
 from worker_agent.tasks.gateway.responses import UNSERVED, json_response, report_errors
-from worker_agent.tasks.gateway.room import provide_room
 from worker_agent.tasks.gateway.routes import TaskRoutes
 from worker_agent.tasks.gateway.schedules import ScheduleRoutes
 from worker_agent.tasks.gateway.secrets import secret_routes
 from worker_agent.tasks.gateway.threads import ThreadRoutes
+from worker_agent.tasks.gateway.usage import count_usage
 from worker_agent.tasks.gateway.watched import serve_watched
 from worker_agent.tasks.gateway.webhooks import WebhookRoutes
 
@@ -80,7 +80,7 @@ class Gateway:
         application = web.Application(middlewares=[report_errors], client_max_size=PAYLOAD_INLINE_BYTES_MAX)
         application[UNSERVED] = unserved
         serve_watched(application, clock)
-        provide_room(application)
+        count_usage(application)
         application.add_routes([web.get("/health", self._handle_health), *self._routes.table()])
         application.add_routes(ScheduleRoutes(self._routes, cluster.schedules).table())
         application.add_routes(BlobRoutes(self._routes).table())
@@ -105,6 +105,8 @@ class Gateway:
             )
             application.middlewares.append(webhooks.route)
             self._calls = webhooks.calls
+        self.router = application.router
+        """The table of routes, apart from the app's webhooks."""
         stop_timeout_s = settings.stop_grace_s + STOP_TIMEOUT_S
         self._listener = HttpListener(application, PUBLIC_PORT, audit.refused, stop_timeout_s, self._tls)
 

@@ -18,17 +18,16 @@ from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ThreadMatch, ThreadRewind
 from coordinator.apps.threads import model
 from coordinator.apps.threads.calls import File, ThreadCalls
-from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, RefusalReason, Refused
-from coordinator.common.runtime.http.listener import hold_body
+from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.features.auth.tokens.model import Token
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.tasks.history import decode_value
 from coordinator.features.tasks.model import parse_on_busy
 from coordinator.features.tasks.waits import SIGNAL_BYTES_MAX, parse_value
 from worker_agent.tasks.gateway import blobs, schema
-from worker_agent.tasks.gateway.bodies import check_values, first_error
+from worker_agent.tasks.gateway.blobs import read_limited
+from worker_agent.tasks.gateway.bodies import first_error
 from worker_agent.tasks.gateway.responses import json_response
-from worker_agent.tasks.gateway.room import take_room
 from worker_agent.tasks.gateway.routes import (
     TaskRoutes,
     audited,
@@ -82,7 +81,7 @@ class ThreadRoutes:
             raise InvalidRequest("query parameter 'user' is missing; add it, or use a user's token")
         with audited(request, method, token):
             token.scope.check(user)
-        return ThreadCalls(router, user), query, token
+        return ThreadCalls(router, user, takes_plain_json=True), query, token
 
     async def _list(self, request: web.Request) -> web.Response:
         calls, query, _ = await self.authorize(request, "ListThreads", schema.ThreadListQuery)
@@ -209,24 +208,9 @@ class ThreadRoutes:
         return await blobs.respond(request, calls.router.blobs(calls.user), [reference], headers)
 
 
-async def read_limited(request: web.Request, bytes_max: int) -> bytes:
-    """Return a request's body once there is room for it. Raises PayloadTooLarge, InvalidRequest or Overloaded."""
-    body = bytearray()
-    async with aclosing(blobs.read_body(request)) as parts:
-        async for part in parts:
-            body += part
-            # An announced length counts in full, so that a body that has been let in is not refused halfway.
-            size_bytes = max(len(body), request.content_length or 0)
-            if size_bytes > bytes_max:
-                raise PayloadTooLarge(f"the request body exceeds {bytes_max} bytes; send less")
-            hold_body(request, size_bytes)
-    await take_room(request, len(body))
-    return bytes(body)
-
-
 async def read_json(request: web.Request, kind: type[Body]) -> Body:
     """Return a body that may hold attachments. Raises PayloadTooLarge or InvalidRequest."""
-    body = await _off_loop_if_large(check_values, await read_limited(request, BODY_BYTES_MAX))
+    body = await read_limited(request, BODY_BYTES_MAX)
     try:
         return await _off_loop_if_large(kind.model_validate_json, body)
     except ValidationError as error:

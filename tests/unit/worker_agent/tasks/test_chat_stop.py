@@ -10,6 +10,7 @@ from aiohttp.test_utils import make_mocked_request
 from coordinator.api.v1.catalog_pb2 import Catalog
 from worker_agent import App
 from worker_agent.tasks.gateway import completions
+from worker_agent.tasks.gateway.usage import Shares, Usage
 
 
 @pytest.mark.asyncio
@@ -37,6 +38,7 @@ async def test_the_turn_is_cancelled_if_a_write_fails_first(monkeypatch: pytest.
     monkeypatch.setattr(completions, "read_limited", AsyncMock(return_value=json.dumps(body).encode()))
     closed = Mock(write_headers=AsyncMock(side_effect=ConnectionResetError))
     request = make_mocked_request("POST", route.path, writer=closed)
+    Usage(request, Shares(), "ann")
     handler: asyncio.Future[object] = asyncio.ensure_future(route.handler(request))
     with pytest.raises(asyncio.CancelledError):
         await handler

@@ -13,9 +13,9 @@ from aiohttp.test_utils import make_mocked_request
 from coordinator.common.model.errors import CoordinatorError, Overloaded, QueueFull, QuotaExceeded, TooBusy
 from coordinator.common.model.scope import Scope
 from tests.support.virtual_time import skipping_waits
-from worker_agent.tasks.gateway import pacing
+from worker_agent.tasks.gateway import pacing, usage
 from worker_agent.tasks.gateway.mcp import exchange
-from worker_agent.tasks.gateway.pacing import BURST_REQUESTS, REQUESTS_PER_S, WAIT_S_MAX, RequestPacer
+from worker_agent.tasks.gateway.pacing import BURST_REQUESTS, REQUESTS_PER_S, WAIT_S_MAX, RequestPacer, WorkPacer
 from worker_agent.tasks.gateway.routes import KEEPALIVE_S, TaskRoutes
 
 FLOOD = 4_700
@@ -61,6 +61,16 @@ def test_silent_users_are_forgotten_and_a_flooding_one_is_not(monkeypatch: pytes
     assert len(pacer._drained_at_s) == 3
 
 
+def test_work_that_exceeds_a_burst_is_done_at_once_and_delays_what_follows() -> None:
+    """Otherwise the largest request could never be served, or would cost nothing."""
+    pacer = WorkPacer()
+    assert pacer.charge("mallory", 3 * pacing.BURST_WORK_S, 0) == 0
+    wait_s = pacer.charge("mallory", 0, 0)
+    assert wait_s == pytest.approx(2 * pacing.BURST_WORK_S / pacing.LOOP_SHARE)
+    assert pacer.charge("ann", 0, 0) == 0
+    assert pacer.charge("mallory", 0, wait_s) == pytest.approx(0)
+
+
 def new_routes() -> TaskRoutes:
     """Return routes for which "NAME:USER" is a user token, and "NAME" a service token."""
 
@@ -92,7 +102,7 @@ async def answer_time_s(routes: TaskRoutes, secret: str) -> tuple[float, bool]:
 def small_burst(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a user send one request, and then one in a minute."""
     monkeypatch.setattr(f"{TaskRoutes.__module__}.admit_caller", Mock())
-    monkeypatch.setattr(f"{TaskRoutes.__module__}.hold_refusal", lambda request, hold_s: asyncio.sleep(hold_s))
+    monkeypatch.setattr(usage, "hold_refusal", lambda request, hold_s: asyncio.sleep(hold_s))
     monkeypatch.setattr(pacing, "BURST_REQUESTS", 1)
     monkeypatch.setattr(pacing, "REQUESTS_PER_S", 1 / 64)
 

@@ -80,7 +80,8 @@ class CallSockets:
         await accept_websocket(request, websocket)
         code = WSCloseCode.GOING_AWAY
         try:
-            setup = await websocket.receive(SETUP_TIMEOUT_S)
+            async with asyncio.timeout(SETUP_TIMEOUT_S):  # Each ping would restart the time limit of `receive`.
+                setup = await websocket.receive()
             if setup.type is WSMsgType.TEXT:
                 call = await admit(setup.data.encode())
                 await _Connection(websocket, ThreadCalls(self._router, call.user), call).run(self._is_stopping)

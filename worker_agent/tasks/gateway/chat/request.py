@@ -14,7 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.apps.threads.model import CALLER_MESSAGES, TOO_MANY_PARTS, has_too_many_parts
 from coordinator.common.model.errors import InvalidRequest
-from worker_agent.tasks.gateway.bodies import FileSource, check_values, first_error
+from worker_agent.tasks.gateway.bodies import FileSource, first_error
 
 HINTS = frozenset(
     {
@@ -113,9 +113,9 @@ class TurnInput:
 
 
 def parse_request(body: bytes) -> ChatRequest:
-    """Validate a body. Raises InvalidParameter or PayloadTooLarge."""
+    """Validate a body. Raises InvalidParameter."""
     try:
-        return ChatRequest.model_validate_json(check_values(body))
+        return ChatRequest.model_validate_json(body)
     except ValidationError as error:
         name, problem = first_error(error, 3)
         raise InvalidParameter(f"invalid {name or 'request body'}: {problem}", name or None) from None

@@ -14,13 +14,13 @@ import msgspec
 from aiohttp import web
 
 from coordinator.api.v1.task_pb2 import TaskSubmission
-from coordinator.api.v1.thread_pb2 import ThreadEvent
+from coordinator.api.v1.thread_pb2 import Attachment, ThreadEvent
 from coordinator.apps.threads import model
 from coordinator.apps.threads.calls import File
 from coordinator.apps.threads.controls import awaits_yes_or_no, is_bare_answer
 from coordinator.common.model.errors import InvalidRequest, Overloaded, RefusalReason, Refused, TooBusy
 from coordinator.features.auth.tokens.model import Token
-from coordinator.features.blobs.reference import parse_reference
+from coordinator.features.blobs.reference import Reference, parse_reference
 from coordinator.features.blobs.transfer import download_value
 from coordinator.features.tasks.model import find_definition
 from worker_agent.tasks.gateway import schema
@@ -30,6 +30,7 @@ from worker_agent.tasks.gateway.front_ends.runs import HISTORY_EVENTS, RECENT_EV
 from worker_agent.tasks.gateway.responses import describe_error, error_headers, json_response
 from worker_agent.tasks.gateway.routes import TaskRoutes, submitting, trace_context
 from worker_agent.tasks.gateway.threads import ThreadRoutes, attachment_url, parse_file, read_json
+from worker_agent.tasks.gateway.usage import usage_of
 from worker_agent.tasks.gateway.watched import Repeat, find_repeat
 
 Json = dict[str, Any]
@@ -59,7 +60,7 @@ class FrontEndRoutes:
         self._ag_ui_types = self._ag_ui_types or await asyncio.to_thread(importlib.import_module, "ag_ui.core")
         body = await read_json(request, self._ag_ui_types.RunAgentInput)
         renderer = ag_ui.Renderer(body)
-        run = FrontEndRun(calls, body.thread_id)
+        run = FrontEndRun(calls, body.thread_id, usage_of(request))
         await run.load(RECENT_EVENTS)
         copy = ag_ui.read_copy(body, run.page.thread)
         intent = await _decide(run, copy, find_repeat(request)) if copy else intents.Join(None)
@@ -97,7 +98,7 @@ class FrontEndRoutes:
         calls, _, token = await self._threads.authorize(request, "SubmitTasks", schema.UserQuery)
         body = await read_json(request, ai_sdk.ChatBody)
         subject = body.subject()
-        run = FrontEndRun(calls, body.id)
+        run = FrontEndRun(calls, body.id, usage_of(request))
         if subject.role != "user":
             if body.trigger == "regenerate-message":
                 return _ai_sdk_refusal(intents.CANNOT_REGENERATE)
@@ -142,7 +143,7 @@ class FrontEndRoutes:
 
     async def _load(self, request: web.Request, limit: int) -> FrontEndRun:
         calls, _, _ = await self._threads.authorize(request, "ReadThread", schema.UserQuery)
-        run = FrontEndRun(calls, request.match_info["id"])
+        run = FrontEndRun(calls, request.match_info["id"], usage_of(request))
         await run.load(limit)
         return run
 
@@ -184,7 +185,8 @@ class FrontEndRoutes:
         response = await self._tasks.stream(request, "ReadThread", chunks(), encode_error, headers)
         if not has_ended:  # Both clients would take a stream that just ends for a complete reply.
             with suppress(ConnectionError):
-                await response.write(encode_error(Overloaded("the gateway is stopping; reconnect to follow the turn")))
+                stopping = Overloaded("the gateway is stopping; reconnect to follow the turn")
+                await usage_of(request).send(response, encode_error(stopping))
         return response
 
 
@@ -208,10 +210,10 @@ async def _has_same_files(run: FrontEndRun, stored: ThreadEvent, files: Sequence
         if file.source == attachment_url(run.thread, stored, index):
             continue
         reference = parse_reference(stored.attachments[index].reference)
-        content = (await _read_file(run, file)).content
+        [(content, _, _)] = await _read_files(run, [file])
         if reference is None or reference.size_bytes != len(content):
             return False
-        if content != await download_value(run.calls.router.blobs(run.calls.user), reference):
+        if content != await _download(run, reference):
             return False
     return True
 
@@ -240,7 +242,7 @@ async def _carry_out(
             if rewind and isinstance(intent, intents.Regenerate):
                 outcome = await run.calls.regenerate(task, run.thread, rewind, arguments=arguments, options=options)
             else:
-                files = [await _read_file(run, each) for each in copy.message.files]
+                files = await _read_files(run, copy.message.files)
                 outcome = await run.calls.post(
                     task,
                     run.thread,
@@ -267,15 +269,33 @@ async def _takes_page(run: FrontEndRun, task: str) -> bool:
     return pages.PARAMETER in arguments_schema.get("properties", {})
 
 
-async def _read_file(run: FrontEndRun, file: FileSource) -> File:
-    """Return an attachment to post. After a reload, an edited message has the paths of its stored attachments."""
+async def _read_files(run: FrontEndRun, files: Sequence[FileSource]) -> list[File]:
+    """Return the attachments to post. After a reload, an edited message has the paths of its stored attachments."""
+    if not files:
+        return []
+    stored: dict[str, tuple[Attachment, Reference]] = {}
     for event in run.events:
         for index, attachment in enumerate(event.attachments):
             reference = parse_reference(attachment.reference)
-            if reference and file.source == attachment_url(run.thread, event, index):
-                content = await download_value(run.calls.router.blobs(run.calls.user), reference)
-                return File(content, attachment.media_type, attachment.filename)
-    return await parse_file(*file)
+            if reference:
+                stored[attachment_url(run.thread, event, index)] = (attachment, reference)
+    # A few bytes name a large file, so the limits apply before any is read.
+    sizes_bytes = [stored[each.source][1].size_bytes if each.source in stored else 0 for each in files]
+    model.check_attachment_sizes(sizes_bytes)
+    await run.usage.take_room(sum(sizes_bytes))
+    found = []
+    for file in files:
+        if file.source in stored:
+            attachment, reference = stored[file.source]
+            found.append(File(await _download(run, reference), attachment.media_type, attachment.filename))
+        else:
+            found.append(await parse_file(*file))
+    return found
+
+
+async def _download(run: FrontEndRun, reference: Reference) -> bytes:
+    await run.usage.charge(reference.size_bytes)
+    return await download_value(run.calls.router.blobs(run.calls.user), reference)
 
 
 def _ai_sdk_refusal(text: str) -> web.Response:

@@ -11,6 +11,7 @@ from coordinator.apps.threads.calls import ThreadCalls
 from coordinator.apps.threads.model import PAGE_EVENTS_MAX
 from coordinator.common.model.errors import RefusalReason, Refused
 from worker_agent.common.answers import find_misfit
+from worker_agent.tasks.gateway.usage import Usage
 
 HISTORY_EVENTS = PAGE_EVENTS_MAX
 HISTORY_BYTES = 3 << 20
@@ -26,14 +27,15 @@ They are enough to recognize a repeated message, and a client that has missed so
 class FrontEndRun:
     """One run. It is over once each of its turns has ended or waits for the user. A missing thread counts as empty."""
 
-    def __init__(self, calls: ThreadCalls, thread: str) -> None:
+    def __init__(self, calls: ThreadCalls, thread: str, usage: Usage) -> None:
         self.calls = calls
+        self.usage = usage
         self.thread = thread
         self.turns: set[str] = set()
         self.page = ThreadPage()
-        """The thread as last read."""
+        """The thread as last read, without its events."""
         self.events: list[ThreadEvent] = []
-        """The thread's latest visible events, oldest first, as read by the last `load`."""
+        """The thread's latest visible events, oldest first, as read by the last `load`. `follow` drops them."""
         self.has_earlier = False
         """Whether the thread has visible events before `events`."""
         self._ends: dict[str, ThreadEvent] = {}
@@ -43,23 +45,31 @@ class FrontEndRun:
 
     async def load(self, limit: int) -> None:
         """Read the last visible events, up to about HISTORY_BYTES."""
+        await self.usage.take_room()
+        page = self.page
         try:
-            self.page = await self.calls.read(self.thread, limit=limit, view="visible")
+            page = await self.calls.read(self.thread, limit=limit, view="visible")
         except Refused as error:
             if error.reason is not RefusalReason.NOT_FOUND:
                 raise
-        events = list(self.page.events)
-        size_bytes = self.page.ByteSize()
-        has_earlier = self.page.has_more
+        self.page = _without_events(page)
+        events = list(page.events)
+        size_bytes = page.ByteSize()
+        has_earlier = page.has_more
         while events and has_earlier and len(events) < limit and size_bytes < HISTORY_BYTES:
             before = events[0].position
             earlier = await self.calls.read(self.thread, before=before, limit=limit - len(events), view="visible")
             has_earlier = earlier.has_more
             events = [*earlier.events, *events]
             size_bytes += earlier.ByteSize()
-        self._ends |= {each.turn: each for each in events if each.type == "end"}
+        self._note_ends(events)
         self.events = events
         self.has_earlier = has_earlier
+
+    def _note_ends(self, events: Sequence[ThreadEvent]) -> None:
+        # An event that is not copied keeps its whole page in memory.
+        ends = ThreadPage(events=[each for each in events if each.type == "end"])
+        self._ends |= {each.turn: each for each in ends.events}
 
     def history(self, last: int) -> list[ThreadEvent]:
         """Return the loaded events up to position `last`, without a first turn whose start was not loaded."""
@@ -127,6 +137,8 @@ class FrontEndRun:
         await self._send_results()
         if self._is_over(position):
             return
+        self.events = []
+        self.usage.return_room()
         async with aclosing(self.calls.follow(self.thread, position)) as updates:
             async for update in updates:
                 yield update.events
@@ -134,10 +146,11 @@ class FrontEndRun:
                 if not stored:
                     continue
                 position = stored[-1].position
-                self._ends |= {each.turn: each for each in stored if each.type == "end"}
+                self._note_ends(stored)
                 changes_turns = any(each.type in ("approval", "answer", "end") for each in stored)
                 if changes_turns and position > self.page.thread.length:
-                    self.page = await self.calls.read(self.thread, limit=1)  # No event says who has taken a message.
+                    # No event says who has taken a message.
+                    self.page = _without_events(await self.calls.read(self.thread, limit=1))
                     await self._send_results()
                 if self._is_over(position):
                     return
@@ -165,6 +178,10 @@ class FrontEndRun:
         waiting = {each.turn for each in approvals} - {each.turn for each in approvals if each.id in self._answered}
         unfinished = {self.replier(each.id) for each in self.page.thread.turns if each.id in self.turns}
         return position >= self.page.thread.length and unfinished <= waiting
+
+
+def _without_events(page: ThreadPage) -> ThreadPage:
+    return ThreadPage(thread=page.thread, approvals=page.approvals)
 
 
 def choose_answers(approvals: Sequence[ThreadEvent], answers: Mapping[str, object]) -> dict[str, object]:

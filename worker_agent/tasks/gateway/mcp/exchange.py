@@ -44,13 +44,14 @@ from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.features.tasks.model import user_error
 from coordinator.features.tasks.router import TaskRouter
-from worker_agent.tasks.gateway.bodies import check_values, first_error
+from worker_agent.tasks.gateway.blobs import read_limited
+from worker_agent.tasks.gateway.bodies import first_error
 from worker_agent.tasks.gateway.chat.text import describe_question
 from worker_agent.tasks.gateway.mcp import messages
 from worker_agent.tasks.gateway.mcp.messages import TASKS, Json, RpcError, dump
 from worker_agent.tasks.gateway.responses import count_if_unserved, describe_error, encode_event, error_headers
 from worker_agent.tasks.gateway.routes import TaskRoutes, submitting, trace_context
-from worker_agent.tasks.gateway.threads import read_limited
+from worker_agent.tasks.gateway.usage import usage_of
 
 MESSAGE_BYTES_MAX = 4 << 20
 """The largest MCP request or tool result. Each is buffered and parsed whole on the worker's event loop."""
@@ -305,6 +306,8 @@ class Exchange:
         large = parse_reference(task.result)
         if large and large.size_bytes > MESSAGE_BYTES_MAX:
             return messages.tool_error(f"the result exceeds {MESSAGE_BYTES_MAX} bytes; get it from /v1/tasks/{task.id}")
+        if large:
+            await usage_of(self._request).take_room(large.size_bytes)
         catalog = await self._router.catalog.get()
         definition = catalog.tasks.get(task.name) or TaskDefinition()
         result = await load_value(self._router.blobs(task.user), task.result or "null")
@@ -322,7 +325,7 @@ class Exchange:
 
 def _parse(body: bytes) -> types.JSONRPCMessage:
     try:
-        return types.jsonrpc_message_adapter.validate_json(check_values(body))
+        return types.jsonrpc_message_adapter.validate_json(body)
     except ValidationError as error:
         code = types.PARSE_ERROR if error.errors()[0]["type"] == "json_invalid" else types.INVALID_REQUEST
         raise RpcError(code, "the body is not one JSON-RPC message; send each in a request of its own") from None

@@ -1,0 +1,356 @@
+"""Count what a request costs against its user, so that no user can take the worker's loop or memory from the others.
+
+| What | Limit for a user's tokens | Beyond it |
+| --- | --- | --- |
+| Requests | A rate (pacing.py), and `OPEN_REQUESTS_MAX` at once | They wait, and are refused after `WAIT_S_MAX` |
+| Streams that only follow | `FOLLOWERS_MAX` | They are refused |
+| Work: bytes and JSON values in either direction, and reads from the owner | A rate (pacing.py) | It waits |
+| Requests that are being worked on | Their *room* | They wait |
+| Bodies and responses in memory | The listener's limit for a caller | They are refused |
+
+A request needs room because its cost is known too late. A page's size is known once it has been read, and a body
+exists about eight times on its way to storage. A request returns its room before it waits for its caller or for a task,
+so neither a slow caller nor a slow task keeps any.
+
+A service is trusted, and speaks for many users. So its requests only wait for room, and only with a large body.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from weakref import WeakValueDictionary
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+from google.protobuf.message import Message
+
+from coordinator.api.v1 import task_pb2
+from coordinator.common.model.errors import Overloaded, TooBusy
+from coordinator.common.runtime.http.connection import SEND_BUFFER_BYTES
+from coordinator.common.runtime.http.listener import hold_body, hold_refusal, queued
+from worker_agent.tasks.gateway import pacing
+from worker_agent.tasks.gateway.bodies import count_values
+from worker_agent.tasks.gateway.pacing import WAIT_S_MAX, RequestPacer, WorkPacer
+
+OPEN_REQUESTS_MAX = 48
+FOLLOWERS_MAX = 32
+"""Such a stream may stay open for ever. The user's other places are left for sending messages, and for stopping."""
+SMALL_BYTES_MAX = 64 << 10
+"""The largest body that takes none of the room of all users, so that ordinary requests never wait behind large ones."""
+REQUEST_ROOM_BYTES = 1 << 20
+"""The least room that a user token's request takes. It is the size of a page."""
+USER_BYTES_MAX = 4 << 20
+"""The room of one user."""
+TOTAL_BYTES_MAX = 64 << 20
+"""That of all users. It is over twice the largest body, so that one user always leaves room for another."""
+FREE_BYTES_MAX = 4 << 10
+"""The largest body or part of a response that is not charged. The rates of requests and of a reply's words bound it."""
+VALUE_BYTES = 200
+"""The memory of a parsed JSON value."""
+PARSED_BYTES_MAX = 48 << 20
+"""The most that a parsed body counts, so that the largest one fits into its caller's limit with its response."""
+PART_COPIES = 3
+"""A part of a stream stays in memory until the next one, as do its page and the objects between the two."""
+
+TOO_MANY_REQUESTS = "You are sending requests too quickly. Please try again in a few seconds."
+TOO_MANY_OPEN = "You have too many conversations open at once. Please close some, and try again."
+
+
+class _Room:
+    """A number of bytes that are lent in the order of asking. More than all of them are lent to one holder alone."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._held_bytes = 0
+        self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
+
+    async def take(self, size_bytes: int) -> None:
+        if not self._waiters and self._fits(size_bytes):
+            self._held_bytes += size_bytes
+            return
+        granted = asyncio.get_running_loop().create_future()
+        self._waiters.append((size_bytes, granted))
+        try:
+            await granted
+        except asyncio.CancelledError:
+            self.give_back(0 if granted.cancelled() else size_bytes)
+            raise
+
+    def give_back(self, size_bytes: int) -> None:
+        self._held_bytes -= size_bytes
+        while self._waiters:
+            wanted_bytes, granted = self._waiters[0]
+            if not granted.cancelled():
+                if not self._fits(wanted_bytes):
+                    return
+                self._held_bytes += wanted_bytes
+                granted.set_result(None)
+            self._waiters.popleft()
+
+    def _fits(self, size_bytes: int) -> bool:
+        return not self._held_bytes or self._held_bytes + size_bytes <= self._bytes_max
+
+
+class _Share:
+    """What one user's open requests share. It exists as long as they do."""
+
+    def __init__(self) -> None:
+        self.room = _Room(USER_BYTES_MAX)
+        self.places = asyncio.Semaphore(OPEN_REQUESTS_MAX)
+        self.follower_count = 0
+
+
+class Shares:
+    """One gateway's record of what its users are using."""
+
+    def __init__(self) -> None:
+        self.requests = RequestPacer()
+        self.work = WorkPacer()
+        self.room = _Room(TOTAL_BYTES_MAX)
+        self.by_user: WeakValueDictionary[str, _Share] = WeakValueDictionary()
+
+
+class Usage:
+    """What one request uses. This class is for a service token, and `UserUsage` adds the limits of a user token."""
+
+    def __init__(self, request: web.Request, shares: Shares, user: str) -> None:
+        self._request = request
+        self._shares = shares
+        self._user = user
+        self._share: _Share | None = None
+        self._room_bytes = 0
+        self._taken: list[_Room] = []
+        """The rooms of which it has `_room_bytes`."""
+        request[_USAGE] = self
+
+    async def take_room(self, size_bytes: int = 0) -> None:
+        """Wait until the request may be worked on. `size_bytes` is that of a body which has arrived in full."""
+        if size_bytes > SMALL_BYTES_MAX:
+            await self._take(size_bytes, is_large=True)
+
+    def return_room(self) -> None:
+        """Give up any room. Call it before waiting for a task with the response not yet begun."""
+        while self._taken:
+            self._taken.pop().give_back(self._room_bytes)
+
+    async def charge(self, size_bytes: int, value_count: int = 0) -> None:
+        """Count the work on some bytes and JSON values. Wait if the user has lately caused too much."""
+
+    async def charge_parsing(self, size_bytes: int, value_count: int) -> None:
+        """Count a body that is about to be parsed, and that stays in memory. Raises Overloaded."""
+
+    def count_follower(self) -> None:
+        """Count the request as a stream that has changed nothing, and may stay open for ever. Raises TooBusy."""
+
+    async def send(self, response: web.StreamResponse, data: bytes, *, is_json: bool = True) -> None:
+        """Send the next part of a response. Raises Overloaded if too much of the user's is waiting to be sent."""
+        await response.write(data)
+
+    async def keep_alive(self, response: web.StreamResponse, data: bytes) -> None:
+        """Send some filler between the parts of a response, unless a part is being sent."""
+        await response.write(data)
+
+    async def finish(self, response: web.StreamResponse) -> web.StreamResponse:
+        """Take the response that the handler has returned, and return the one for the server. Raises Overloaded."""
+        return response
+
+    def close(self) -> None:
+        """Give up everything."""
+        self.return_room()
+
+    def _find_share(self) -> _Share:
+        if self._share is None:
+            self._share = self._shares.by_user.get(self._user) or _Share()
+            self._shares.by_user[self._user] = self._share
+        return self._share
+
+    async def _take(self, size_bytes: int, *, is_large: bool) -> None:
+        self.return_room()  # Two requests that kept some while they wait for more would wait for each other.
+        self._room_bytes = size_bytes
+        own_room = self._find_share().room
+        await own_room.take(size_bytes)
+        self._taken.append(own_room)
+        await self._work(0)
+        if is_large:  # Last, so that only a user's share of a flood is ahead of other users.
+            await self._shares.room.take(size_bytes)
+            self._taken.append(self._shares.room)
+
+    async def _work(self, work_s: float) -> None:
+        """Count some work, and wait for the user's earlier work."""
+
+
+class UserUsage(Usage):
+    """What one request with a user token uses."""
+
+    _has_place = False
+    _is_follower = False
+    _body_bytes = 0
+    _response_bytes = 0
+    _is_within_part = False
+    """Whether only the beginning of a part has been sent."""
+
+    async def begin(self) -> None:
+        """Wait until the request may begin. Raises TooBusy if that would take too long."""
+        request = self._request
+        wait_s = self._shares.requests.reserve(self._user, asyncio.get_running_loop().time())
+        if wait_s is None:
+            # A flood ignores Retry-After, so quick refusals would fill the loop too.
+            await hold_refusal(request, WAIT_S_MAX)
+            raise TooBusy(TOO_MANY_REQUESTS, retry_after_s=WAIT_S_MAX)
+        places = self._find_share().places
+        if wait_s or places.locked():
+            try:
+                async with queued(request, wait_s + WAIT_S_MAX):
+                    await asyncio.sleep(wait_s)
+                    await places.acquire()
+            except TimeoutError:
+                raise TooBusy(TOO_MANY_REQUESTS, retry_after_s=WAIT_S_MAX) from None
+        else:
+            await places.acquire()
+        self._has_place = True
+        if request.method in ("GET", "HEAD") or request.content.is_eof():  # Otherwise, once its body has arrived.
+            await self.take_room()
+
+    async def take_room(self, size_bytes: int = 0) -> None:
+        is_large = size_bytes > SMALL_BYTES_MAX
+        if is_large or not self._taken:
+            await self._take(max(size_bytes, REQUEST_ROOM_BYTES), is_large=is_large)
+
+    async def charge(self, size_bytes: int, value_count: int = 0) -> None:
+        await self._work(size_bytes * pacing.BYTE_WORK_S + value_count * pacing.VALUE_WORK_S)
+
+    async def charge_parsing(self, size_bytes: int, value_count: int) -> None:
+        await self.charge(0, value_count)
+        self._body_bytes = min(size_bytes + value_count * VALUE_BYTES, PARSED_BYTES_MAX)
+        hold_body(self._request, self._body_bytes)
+
+    async def charge_read(self, message: Message) -> None:
+        """Count what the user's owner has sent. This is the router's meter."""
+        size_work_s = message.ByteSize() * pacing.BYTE_WORK_S
+        await self._work(pacing.CALL_WORK_S + size_work_s + _count_rows(message) * pacing.ROW_WORK_S)
+
+    def count_follower(self) -> None:
+        share = self._find_share()
+        if share.follower_count >= FOLLOWERS_MAX:
+            raise TooBusy(TOO_MANY_OPEN, retry_after_s=WAIT_S_MAX)
+        share.follower_count += 1
+        self._is_follower = True
+
+    async def send(self, response: web.StreamResponse, data: bytes, *, is_json: bool = True) -> None:
+        if self._is_within_part:  # An error would end up in the middle of an event.
+            raise self._abort()
+        if self._taken:
+            self.return_room()
+        if len(data) <= FREE_BYTES_MAX:
+            if self._response_bytes:
+                self._hold_response(0)
+            await response.write(data)
+            return
+        await self._charge_response(data, copies=PART_COPIES, is_json=is_json)
+        await self._write(response, data)
+
+    async def keep_alive(self, response: web.StreamResponse, data: bytes) -> None:
+        if not self._is_within_part:
+            await response.write(data)
+
+    async def finish(self, response: web.StreamResponse) -> web.StreamResponse:
+        body = response.body if isinstance(response, web.Response) else None
+        if not isinstance(body, bytes) or len(body) <= FREE_BYTES_MAX:
+            return response
+        try:
+            await self._charge_response(body, copies=1, is_json=True)
+        except Overloaded:
+            if self._request.method in ("GET", "HEAD"):
+                raise
+            raise self._abort() from None  # A refusal would say that nothing has been done.
+        if len(body) <= SEND_BUFFER_BYTES or self._request.method == "HEAD":
+            return response
+        # The server would send it after the request has ended, when nothing counts it any more.
+        sent = web.StreamResponse(status=response.status, headers=response.headers)
+        sent.content_length = len(body)
+        await sent.prepare(self._request)
+        await self._write(sent, body)
+        return sent
+
+    def close(self) -> None:
+        self.return_room()
+        share = self._share
+        if share and self._has_place:
+            share.places.release()
+        if share and self._is_follower:
+            share.follower_count -= 1
+
+    async def _work(self, work_s: float) -> None:
+        wait_s = self._shares.work.charge(self._user, work_s, asyncio.get_running_loop().time())
+        if wait_s:
+            await asyncio.sleep(wait_s)
+
+    async def _charge_response(self, data: bytes, *, copies: int, is_json: bool) -> None:
+        work_s = len(data) * pacing.BYTE_WORK_S
+        if is_json:
+            work_s += count_values(data) * pacing.VALUE_WORK_S
+        # The work has been done, so it counts even if its result is refused.
+        wait_s = self._shares.work.charge(self._user, work_s, asyncio.get_running_loop().time())
+        self._hold_response(copies * len(data))
+        if wait_s:
+            await asyncio.sleep(wait_s)
+
+    def _hold_response(self, size_bytes: int) -> None:
+        hold_body(self._request, self._body_bytes + size_bytes)
+        self._response_bytes = size_bytes
+
+    async def _write(self, response: web.StreamResponse, data: bytes) -> None:
+        """Send in slices, each once the caller has taken the last. The transport would copy the whole, and hide it."""
+        rest = memoryview(data)
+        while rest:
+            self._is_within_part = len(rest) > SEND_BUFFER_BYTES
+            await response.write(rest[:SEND_BUFFER_BYTES])
+            rest = rest[SEND_BUFFER_BYTES:]
+
+    def _abort(self) -> ConnectionError:
+        if self._request.transport:
+            self._request.transport.abort()
+        return ConnectionResetError()
+
+
+def _count_rows(message: Message) -> int:
+    match message:
+        case task_pb2.ReadThreadResponse():
+            return len(message.page.events) + len(message.page.thread.turns)
+        case task_pb2.ListTasksResponse():
+            return len(message.tasks)
+        case task_pb2.TaskUpdate():
+            return len(message.events) + len(message.output)
+    return 0  # Any other rows are all sent to the caller, and are charged then.
+
+
+_USAGE = web.RequestKey("usage", Usage)
+
+
+def usage_of(request: web.Request) -> Usage:
+    """Return the usage of an authorized request."""
+    return request[_USAGE]
+
+
+def count_usage(application: web.Application) -> None:
+    """End the usage of an application's requests. They lose their room when their response begins."""
+
+    @web.middleware
+    async def close_at_end(request: web.Request, handler: Handler) -> web.StreamResponse:
+        try:
+            response = await handler(request)
+            usage = request.get(_USAGE)
+            return await usage.finish(response) if usage else response
+        finally:
+            usage = request.pop(_USAGE, None)  # The two refer to each other.
+            if usage:
+                usage.close()
+
+    async def return_room(request: web.Request, response: web.StreamResponse) -> None:
+        usage = request.get(_USAGE)
+        if usage:
+            usage.return_room()
+
+    application.middlewares.append(close_at_end)
+    application.on_response_prepare.append(return_room)
