@@ -43,7 +43,7 @@ from coordinator.features.tasks.waits import SIGNAL_BYTES_MAX, new_signal, parse
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.openapi import openapi_document
 from worker_agent.tasks.gateway.responses import describe_error, encode_event, encode_output, json_response
-from worker_agent.tasks.gateway.usage import Shares, Usage, UserUsage, usage_of
+from worker_agent.tasks.gateway.usage import CONNECTIONS_MAX, Shares, Usage, UserUsage, usage_of
 from worker_agent.tasks.gateway.watched import remaining_s
 
 KEEPALIVE_S = 2.0
@@ -219,16 +219,17 @@ class TaskRoutes:
         A user token's request waits here if its user has sent too many. Raises TooBusy if it would wait too long.
         """
         token = await self.check_token(request, method)
-        # The user tokens of one service share its name, but not its share of the port.
-        admit_caller(request, f"{token.name}/{token.scope.user}" if token.scope.user else token.name)
-        credential = task_pb2.TaskCredential(token=bearer_secret(request))
         meter = None
         if token.scope.user:
+            # The user tokens of one service share its name, but not its share of the port.
+            admit_caller(request, f"{token.name}/{token.scope.user}", CONNECTIONS_MAX)
             usage = UserUsage(request, self._shares, token.scope.user)
             await usage.begin()
             meter = usage.charge_read
         else:
+            admit_caller(request, token.name)
             Usage(request, self._shares, request.query.get("user", ""))
+        credential = task_pb2.TaskCredential(token=bearer_secret(request))
         hold = partial(hold_refusal, request)
         return token, self._unrestricted_router.on_behalf_of(lambda: credential, hold=hold, meter=meter)
 

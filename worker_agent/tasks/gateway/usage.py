@@ -2,6 +2,7 @@
 
 | What | Limit for a user's tokens | Beyond it |
 | --- | --- | --- |
+| Connections | `CONNECTIONS_MAX` | Their requests are refused, or are their last |
 | Requests | A rate (pacing.py), and `OPEN_REQUESTS_MAX` at once | They wait, and are refused after `WAIT_S_MAX` |
 | Streams that only follow | `FOLLOWERS_MAX` | They are refused |
 | Work: bytes and JSON values in either direction, and reads from the owner | A rate (pacing.py) | It waits |
@@ -33,6 +34,8 @@ from worker_agent.tasks.gateway import pacing
 from worker_agent.tasks.gateway.bodies import count_values
 from worker_agent.tasks.gateway.pacing import WAIT_S_MAX, RequestPacer, WorkPacer
 
+CONNECTIONS_MAX = 320
+"""It is more than the rate lets in at once, so that a flood's refusals can usually be held."""
 OPEN_REQUESTS_MAX = 48
 FOLLOWERS_MAX = 32
 """Such a stream may stay open for ever. The user's other places are left for sending messages, and for stopping."""

@@ -29,6 +29,8 @@ AUTHENTICATED_DISCARDED_BYTES_MAX = 128 << 20
 """Covers a body that exceeds the gateway's limit."""
 SLICE_BYTES = 4 << 10
 """Parsed in one go. As chunks of one byte each, it takes about a millisecond."""
+TINY_CHUNKS_PAUSE_S = 0.02
+"""The pause before each slice of a body in tiny chunks. A port's connections take turns, and so get 5 % of the loop."""
 HEAD_S = 10.0
 """The time limit for the TLS handshake and the first request head, and for each later head from its first byte."""
 BODY_S = 20.0
@@ -64,7 +66,9 @@ class HttpConnection(asyncio.Protocol):
         connection: socket.socket,
         address: str,
         http: web.RequestHandler,
+        *,
         budget: LoopBudget,
+        tiny_chunks_turn: asyncio.Lock,
         on_close: Callable[[HttpConnection, str], None],
     ) -> None:
         self.address = address
@@ -79,6 +83,7 @@ class HttpConnection(asyncio.Protocol):
         """Whether the head of its first request is read as promptly as a known caller's."""
         self._socket = connection
         self._budget = budget
+        self._tiny_chunks_turn = tiny_chunks_turn
         self._on_close: Callable[[HttpConnection, str], None] | None = on_close
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
@@ -86,6 +91,7 @@ class HttpConnection(asyncio.Protocol):
         self._held = bytearray()
         self._is_paused = False
         self._is_last_request = False
+        self._is_upgraded = False
         self._head_tail = b""
         """The last bytes passed on, in case the end of the head is split."""
         self._passed_bytes = 0
@@ -182,6 +188,7 @@ class HttpConnection(asyncio.Protocol):
     def upgrade(self) -> None:
         """Pass on all further input, which is no longer HTTP. No other request can follow."""
         self._is_last_request = True
+        self._is_upgraded = True
         self._allowed_bytes = sys.maxsize
         self._pass_on()
 
@@ -215,7 +222,9 @@ class HttpConnection(asyncio.Protocol):
             return
         while self._held and self._passed_bytes < self._allowed_bytes and self._resuming is None:
             is_prompt = bool(self.caller) or self.has_credit
-            if (is_prompt and len(self._held) <= SLICE_BYTES) or self._budget.has_time():
+            if self._passed_bytes > SLICE_BYTES and self._has_tiny_chunks():
+                self._resuming = self._loop.create_task(self._resume_tiny_chunks())
+            elif (is_prompt and len(self._held) <= SLICE_BYTES) or self._budget.has_time():
                 self._pass_slice()
             else:
                 self._resuming = self._loop.create_task(self._resume())
@@ -226,6 +235,22 @@ class HttpConnection(asyncio.Protocol):
     async def _resume(self) -> None:
         await self._budget.wait()
         self._resuming = None
+        self._pass_on()
+
+    def _has_tiny_chunks(self) -> bool:
+        """Return whether the framing of the body so far is more than that of chunks of about 64 bytes."""
+        if self.request is None or self.request.content_length is not None or self._is_upgraded:
+            return False
+        content_bytes = self.request.content.total_bytes
+        return self._passed_bytes - content_bytes > SLICE_BYTES + content_bytes // 10
+
+    async def _resume_tiny_chunks(self) -> None:
+        # In the loop's budget, they would keep all other bodies waiting.
+        async with self._tiny_chunks_turn:
+            await asyncio.sleep(TINY_CHUNKS_PAUSE_S)
+        self._resuming = None
+        if self._passed_bytes < self._allowed_bytes:
+            self._pass_slice()
         self._pass_on()
 
     def _pass_slice(self) -> None:

@@ -15,6 +15,8 @@ import asyncio
 import logging
 import socket
 import ssl
+import sys
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -107,6 +109,7 @@ class HttpListener:
         self._stop_timeout_s = stop_timeout_s
         self._tls = tls
         self._budget = LoopBudget(PAUSE_S)
+        self._tiny_chunks_turn = asyncio.Lock()
         self._credit = 0
         self._runner: web.AppRunner | None = None
         self._is_closing = False
@@ -122,6 +125,8 @@ class HttpListener:
         self._queued: dict[HttpConnection, asyncio.Timeout] = {}
         """The kept connections whose request is queued, oldest first, each with the time limit of its wait."""
         self._loads: dict[str, _Load] = {}
+        self._connection_counts: Counter[str] = Counter()
+        """For each caller, the connections on which it was the last to be admitted."""
         self._body_bytes: dict[HttpConnection, int] = {}
         """What each admitted request may have in memory."""
         self._body_bytes_total = 0
@@ -207,7 +212,14 @@ class HttpListener:
         anonymous_max = max(8, int(descriptors_max * self._limits.anonymous_share))
         if len(self._anonymous) >= min(ANONYMOUS_MAX, anonymous_max):
             self._choose_displaced().abort("too many connections")
-        connection = HttpConnection(accepted, address, self._runner.server(), self._budget, self._forget)
+        connection = HttpConnection(
+            accepted,
+            address,
+            self._runner.server(),
+            budget=self._budget,
+            tiny_chunks_turn=self._tiny_chunks_turn,
+            on_close=self._forget,
+        )
         if self._credit:
             self._credit -= 1
             connection.has_credit = True
@@ -248,8 +260,15 @@ class HttpListener:
         self._idle_since_s.pop(connection, None)
         self._queued.pop(connection, None)
         del self._connections[connection.http]
+        self._uncount(connection)
         if reason:
             self._on_refusal("connection", "HTTP", reason, connection.address)
+
+    def _uncount(self, connection: HttpConnection) -> None:
+        if connection.caller:
+            self._connection_counts[connection.caller] -= 1
+            if not self._connection_counts[connection.caller]:
+                del self._connection_counts[connection.caller]
 
     # Requests
 
@@ -276,7 +295,7 @@ class HttpListener:
                 self._release(connection)
             connection.end()
 
-    def _admit(self, request: web.Request, caller: str) -> None:
+    def _admit(self, request: web.Request, caller: str, connections_max: int) -> None:
         connection = self._connections.get(request.protocol)
         if connection is None or connection.is_authenticated:
             return
@@ -287,7 +306,7 @@ class HttpListener:
         admitted_count = len(self._body_bytes)
         places_left = self._kept_max - (admitted_count - len(self._queued))
         places_taken = load.requests - load.queued
-        if places_taken and places_taken >= places_left:
+        if load.requests >= connections_max or (places_taken and places_taken >= places_left):
             raise self._refusal(connection, load.describe(caller))
         if request.body_exists and load.body_bytes >= CALLER_BODY_BYTES_MAX:
             raise self._refusal(connection, load.describe(caller))
@@ -301,7 +320,12 @@ class HttpListener:
         load.body_bytes += body_bytes
         self._body_bytes[connection] = body_bytes
         self._body_bytes_total += body_bytes
-        connection.caller = caller
+        if connection.caller != caller:
+            self._uncount(connection)
+            connection.caller = caller
+            self._connection_counts[caller] = self._connection_counts.get(caller, 0) + 1
+        if self._connection_counts[caller] > connections_max:
+            connection.close_after_response()
         connection.authenticate(request)
 
     @asynccontextmanager
@@ -367,13 +391,17 @@ def _read_ahead_bytes(request: web.Request) -> int:
     return min(request.content_length or request.client_max_size, request.client_max_size)
 
 
-def admit_caller(request: web.Request, caller: str) -> None:
+def admit_caller(request: web.Request, caller: str, connections_max: int = sys.maxsize) -> None:
     """Count a request as an authenticated caller's, and let its body in. Further calls do nothing.
+
+    Args:
+        connections_max: How many requests the caller may have open or queued, and how many connections it may leave
+            idle. Each takes memory, 50 KB with TLS.
 
     Raises:
         Overloaded: The caller already holds its share of the port's connections or memory, or the port is full.
     """
-    request.app[_LISTENER]._admit(request, caller)
+    request.app[_LISTENER]._admit(request, caller, connections_max)
 
 
 def queued(request: web.Request, timeout_s: float) -> AbstractAsyncContextManager[None]:

@@ -87,7 +87,7 @@ class Port(AsyncExitStack):
     async def _handle(self, request: web.Request) -> web.StreamResponse:
         try:
             if caller := request.headers.get("Caller"):
-                admit_caller(request, caller)
+                admit_caller(request, caller, 2 if caller == "limited" else CONNECTIONS_MAX * 2)
         except Overloaded:
             return web.Response(status=429, text="no bytes.")
         if request.path == "/wait":
@@ -300,6 +300,35 @@ async def test_held_refusals_do_not_reduce_their_own_callers_share(port: Port) -
     """A backend has one token for all its users, of whom only some retry."""
     await port.open_requests("/hold", CONNECTIONS_MAX, caller="backend")
     await port.open_requests("/wait", CONNECTIONS_MAX // 2, caller="backend")
+
+
+async def test_a_limited_caller_has_few_requests_even_if_they_are_queued(port: Port) -> None:
+    await port.open_requests("/hold", 2, caller="limited")
+    assert b" 429 " in await port.ask(request(caller="limited"))
+
+
+async def test_a_limited_caller_leaves_few_connections_idle(port: Port) -> None:
+    """It is not refused, because they may be a proxy's. A connection counts for whoever has used it last."""
+    streams = [await port.send(request(caller="limited")) for _ in range(3)]
+    responses = [await next_response(each) for each in streams]
+    assert [b" 200 " in each for each in responses] == [True] * 3
+    assert sum(b"Connection: close" in each for each in responses) == 1
+    kept = next(stream for stream, each in zip(streams, responses, strict=True) if b"Connection: close" not in each)
+    await closed(next(stream for stream, each in zip(streams, responses, strict=True) if b"Connection: close" in each))
+    kept[1].write(request(caller="ann"))
+    await next_response(kept)
+    assert b"Connection: close" not in await port.ask(request(caller="limited"))
+
+
+async def test_bodies_in_tiny_chunks_keep_no_other_body_waiting(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They take turns with each other. Here, no turn ever ends."""
+    monkeypatch.setattr("coordinator.common.runtime.http.connection.TINY_CHUNKS_PAUSE_S", 10 * WAIT_S)
+    tiny, _ = await port.send(CHUNKED + b"1\r\na\r\n" * 5_000 + b"0\r\n\r\n")
+    answering = asyncio.ensure_future(tiny.read(1))
+    assert b"80000 bytes." in await port.ask(CHUNKED + b"64\r\n%s\r\n" % bytes(100) * 800 + b"0\r\n\r\n")
+    assert b"80000 bytes." in await port.ask(request(caller="ann", body=bytes(80_000)))
+    assert not answering.done()
+    answering.cancel()
 
 
 async def test_fuzzed_requests_are_cheap(port: Port, caplog: pytest.LogCaptureFixture) -> None:
