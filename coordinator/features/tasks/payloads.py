@@ -16,6 +16,9 @@ from coordinator.features.tasks.losses import report_losses
 from coordinator.features.tasks.unset_fields import UNSET_FIELDS, find_unset
 
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
+_encode_ascii = json.JSONEncoder(allow_nan=False, separators=(",", ":")).encode
+WIDE_TEXT_CHARS_MAX = 8 << 20
+"""A longer text should be all ASCII. With one emoji in it, Python takes four bytes for every character."""
 _LONG_BITS = 256
 """The bit length above which an integer counts as several items of the JSON budget, because it is slow to encode."""
 _NUMPY = {"b": bool, "i": int, "u": int, "f": float}
@@ -35,7 +38,10 @@ def to_json(value: object, *, converts_keys: bool = False) -> str:
 def plain_to_json(value: object) -> str:
     """Like `to_json`, for a value that has been parsed from JSON. It is not walked in Python. Raises ValueError."""
     try:
-        text = _encode(value)
+        text = _encode_ascii(value)
+        if len(text) > WIDE_TEXT_CHARS_MAX or "\\u" not in text:
+            return text
+        text = _encode(value)  # It is shorter.
     except RecursionError as error:
         raise ValueError(str(error)) from None
     text.encode()  # Refuses lone surrogates.

@@ -14,7 +14,7 @@ from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, VALUE_BYTES_MAX, Reference, split_reference
 from coordinator.features.blobs.transfer import BlobStore
 from worker_agent.tasks.gateway import schema
-from worker_agent.tasks.gateway.bodies import check_value_count, count_values
+from worker_agent.tasks.gateway.bodies import check_parsable, count_values
 from worker_agent.tasks.gateway.usage import FREE_BYTES_MAX, usage_of
 
 Piece = bytes | Reference
@@ -53,7 +53,7 @@ async def read_limited(request: web.Request, bytes_max: int) -> bytes:
     if len(body) > FREE_BYTES_MAX:
         value_count = count_values(body)
         await usage.charge_parsing(len(body), value_count)
-        check_value_count(value_count)
+        check_parsable(body, value_count)
     return bytes(body)
 
 

@@ -12,9 +12,10 @@ from aiohttp.test_utils import make_mocked_request
 
 from coordinator.common.model.errors import Overloaded, PayloadTooLarge, TooBusy
 from coordinator.common.runtime.http.connection import SEND_BUFFER_BYTES
+from coordinator.features.tasks.payloads import WIDE_TEXT_CHARS_MAX, plain_to_json
 from tests.support.virtual_time import skipping_waits
 from worker_agent.tasks.gateway import blobs, bodies, usage
-from worker_agent.tasks.gateway.bodies import VALUES_MAX, count_values
+from worker_agent.tasks.gateway.bodies import VALUES_MAX, check_parsable, count_values
 from worker_agent.tasks.gateway.pacing import WAIT_S_MAX
 from worker_agent.tasks.gateway.threads import BODY_BYTES_MAX
 from worker_agent.tasks.gateway.usage import (
@@ -197,3 +198,15 @@ def test_punctuation_in_strings_is_no_value(window_bytes: int, monkeypatch: pyte
     monkeypatch.setattr(bodies, "_WINDOW_BYTES", window_bytes)
     texts = ["a,b", '",[', "\\", '\\",{', "\\\\", '""",']
     assert count_values(json.dumps(texts).encode()) == len(texts)
+
+
+@pytest.mark.parametrize("is_escaped", [False, True])
+def test_only_text_that_is_all_ascii_may_be_very_long(is_escaped: bool) -> None:
+    """An emoji beside a large file is fine, and does not widen the file when the two are encoded again."""
+    long = "a" * (WIDE_TEXT_CHARS_MAX + 1_000_000)
+    beside = ["\U0001f600", long, "\U0001f600"]
+    check_parsable(json.dumps(beside, ensure_ascii=is_escaped).encode(), 3)
+    assert plain_to_json(beside).isascii()
+    for value in ([f'{long}"\U0001f600'], [f"\U0001f600{long[:1_000]}"] * 10_000):
+        with pytest.raises(PayloadTooLarge, match="ASCII"):
+            check_parsable(json.dumps(value, ensure_ascii=is_escaped).encode(), len(value))

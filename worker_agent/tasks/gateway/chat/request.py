@@ -14,7 +14,8 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.apps.threads.model import CALLER_MESSAGES, TOO_MANY_PARTS, has_too_many_parts
 from coordinator.common.model.errors import InvalidRequest
-from worker_agent.tasks.gateway.bodies import FileSource, first_error
+from coordinator.features.tasks.payloads import plain_to_json
+from worker_agent.tasks.gateway.bodies import FileSource, first_error, join_texts
 
 HINTS = frozenset(
     {
@@ -146,13 +147,13 @@ def make_turn(request: ChatRequest, task: TaskDefinition, has_thread: bool = Fal
     if "message" in parameters and not has_thread:
         arguments["message"] = text
     try:
-        encoded = json.dumps(arguments, ensure_ascii=False, allow_nan=False)
+        encoded = plain_to_json(arguments)
     except ValueError:
         raise InvalidParameter("the request contains a number that is not finite") from None
     return TurnInput(
         arguments=encoded,
         ignored=sorted(ignored),
-        digest=hashlib.sha256(request.model_dump_json().encode()).hexdigest()[:32],
+        digest=hashlib.sha256(request.__pydantic_serializer__.to_json(request)).hexdigest()[:32],
         text=text,
         files=[_file_of(part) for part in other_parts] if has_thread else [],
     )
@@ -215,7 +216,7 @@ def _split(message: ChatMessage) -> tuple[str, list[dict[str, Any]]]:
             texts.append(part["text"])
         else:
             others.append(part)
-    return "\n".join(texts), others
+    return join_texts(texts), others
 
 
 def _file_of(part: dict[str, Any]) -> FileSource:

@@ -14,7 +14,7 @@ from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent
 from coordinator.apps.threads.drafts import Drafts
 from coordinator.apps.threads.spans import REWIND_TYPES
 from coordinator.common.model.errors import InvalidRequest
-from worker_agent.tasks.gateway.bodies import FileSource
+from worker_agent.tasks.gateway.bodies import FileSource, join_texts
 from worker_agent.tasks.gateway.front_ends import pages
 from worker_agent.tasks.gateway.front_ends.intents import Copy, Message
 from worker_agent.tasks.gateway.threads import attachment_url
@@ -83,7 +83,7 @@ def _message(last: UserMessage) -> Message:
         media_type = part.source.mime_type or (f"{part.type}/unknown" if is_untyped else "")
         filename = part.metadata.get("filename", "") if isinstance(part.metadata, dict) else ""
         files.append(FileSource(part.source.value, media_type, str(filename)))
-    return Message(last.id, "\n".join(part.text for part in last.content if part.type == "text"), files)
+    return Message(last.id, join_texts([part.text for part in last.content if part.type == "text"]), files)
 
 
 def answers(body: RunAgentInput, *, has_new_message: bool = False) -> dict[str, object]:
@@ -108,7 +108,7 @@ def tool_results(body: RunAgentInput) -> dict[str, str]:
             break
         if each.role == "tool":
             content = each.content
-            text = content if isinstance(content, str) else "\n".join(p.text for p in content if p.type == "text")
+            text = content if isinstance(content, str) else join_texts([p.text for p in content if p.type == "text"])
             results[each.tool_call_id] = pages.tool_result(text, each.error)
     return results
 

@@ -17,7 +17,7 @@ from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ToolCall
 from coordinator.apps.threads.drafts import Addition, Drafts
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from worker_agent.common.conversation.tool_results import OUTCOME_UNKNOWN
-from worker_agent.tasks.gateway.bodies import FileSource
+from worker_agent.tasks.gateway.bodies import FileSource, join_texts
 from worker_agent.tasks.gateway.front_ends import pages
 from worker_agent.tasks.gateway.front_ends.intents import Action, Copy, Message
 from worker_agent.tasks.gateway.threads import attachment_url
@@ -73,7 +73,7 @@ class UIMessage(BaseModel):
         files = [
             FileSource(each.url, each.media_type, each.filename or "") for each in self.parts if each.type == "file"
         ]
-        return Message(self.id, "\n".join(each.text for each in self.parts if each.type == "text"), files)
+        return Message(self.id, join_texts([each.text for each in self.parts if each.type == "text"]), files)
 
     def answers(self) -> dict[str, object]:
         """Return the answers to a reply's approvals, by their ids."""
