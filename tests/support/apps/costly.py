@@ -30,8 +30,8 @@ async def slow(ctx: Context, message: str) -> None:
 @app.task
 async def large(ctx: Context, size_chars: int) -> str:
     """Emit and return much more than was sent."""
-    for _ in range(4):
-        await ctx.emit("\x01" * 150_000)
+    for _ in range(8):
+        await ctx.emit("\x01" * 80_000)
 
     async def write() -> str:
         return "a" * size_chars
