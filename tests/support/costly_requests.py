@@ -70,6 +70,8 @@ class Shape:
     """The address of an attachment."""
     file_count: int = 1
     chunk_bytes: int = 0
+    thread: str = "short"
+    """The thread, for the routes that name it in the body."""
 
     def history(self, message: Json, *, value_count: int) -> list[Any]:
         """Return the earlier messages, given one of them and how many values it has."""
@@ -108,10 +110,10 @@ SHAPES: dict[str, Callable[[], Shape]] = {
     "the longest value": lambda: Shape(text="\U0001f600", value=f'"{"a" * 30_000_000}"'),
     "the largest file": lambda: Shape(text="\U0001f600", file=_data_url(ATTACHMENT_BYTES_MAX)),
     "the most files": lambda: Shape(file=_data_url(1), file_count=20_000),
-    "a stored file many times": lambda: Shape(file=f"/v1/threads/{LONG_THREAD}/attachments/1/0", file_count=20),
+    "a stored file many times": lambda: Shape(file="/v1/threads/file/attachments/1/0", file_count=20, thread="file"),
     "the deepest value": lambda: Shape(value=_nested(190)),
     "a value that is too deep": lambda: Shape(value=_nested(30_000)),
-    "the smallest chunks": lambda: Shape(text="a" * 50_000, chunk_bytes=1),
+    "the smallest chunks": lambda: Shape(text="a" * 10_000, chunk_bytes=1),
 }
 
 
@@ -138,14 +140,14 @@ def _ag_ui_run(shape: Shape) -> Json:
     parts = [{"type": "text", "text": shape.text}, *shape.files(file)]
     history = shape.history({"id": "", "role": "user", "content": "hi"}, value_count=4)
     messages = [*history, {"id": uuid4().hex, "role": "user", "content": parts}]
-    return {"threadId": LONG_THREAD, "runId": "r", "messages": messages, "tools": [], "context": [], "state": _VALUE}
+    return {"threadId": shape.thread, "runId": "r", "messages": messages, "tools": [], "context": [], "state": _VALUE}
 
 
 def _ai_sdk_chat(shape: Shape) -> Json:
     parts = [{"type": "text", "text": shape.text}, *shape.files({"type": "file", "url": shape.file})]
     history = shape.history({"id": "", "role": "user", "parts": [{"type": "text"}]}, value_count=6)
     messages = [*history, {"id": uuid4().hex, "role": "user", "parts": parts}]
-    return {"id": LONG_THREAD, "messages": messages, "context": _VALUE}
+    return {"id": shape.thread, "messages": messages, "context": _VALUE}
 
 
 def _tool_call(shape: Shape) -> Json:
@@ -175,7 +177,7 @@ _QUERIES = {
 
 @dataclass(frozen=True)
 class History:
-    """What `store_history` has stored, apart from the thread LONG_THREAD and the blob "echo"."""
+    """What `store_history` has stored, apart from the threads LONG_THREAD and "file", and the blob "echo"."""
 
     task_id: str = "none"
     """A task with large output and a large result."""
@@ -186,12 +188,16 @@ def build(method: str, route: str, shape: Shape, history: History) -> Request:
     is_read = method in ("GET", "HEAD")
     thread = LONG_THREAD if is_read else "short"
     values = {"id": history.task_id if route.startswith("/v1/tasks") else thread, "position": "1", "index": "0"}
-    name = "other" if route.startswith("/v1/blobs") and not is_read else "echo"
+    name = "echo"
+    if route.startswith("/v1/blobs") and not is_read:
+        name = "other"
+    elif route.startswith("/chat/static"):
+        name = "view.js"
     target = re.sub(r"{(\w+)}", lambda match: values.get(match[1], name), route)
     query = _QUERIES.get((method, route))
     if query:
         target += f"?{query}"
-    if is_read:
+    if is_read or method == "DELETE":
         return Request(method, target, headers={"Last-Event-ID": f"{history.task_id} 1"} if route == "/mcp" else {})
     body = json.dumps(_BODIES.get(route, _arguments)(shape), ensure_ascii=False, separators=(",", ":"))
     body = body.replace(f'"{_VALUE}"', shape.value)
@@ -212,7 +218,9 @@ def worst_requests() -> dict[str, Request]:
         "a run with the most messages": post("/v1/ag-ui/{task}", "the most messages"),
         "a completion with the most messages": post("/v1/chat/completions", "the most messages"),
         "a completion with the largest file": post("/v1/chat/completions", "the largest file"),
-        "a message in the smallest chunks": post("/v1/threads/{id}/messages", "the smallest chunks"),
+        "a message in the smallest chunks": build(
+            "POST", "/v1/threads/{id}/messages", Shape(text="a" * 150_000, chunk_bytes=1), History()
+        ),
     }
 
 
@@ -235,6 +243,7 @@ def store_history(address: str, token: str, *, message_count: int = 10) -> Histo
         request = build("POST", "/v1/threads/{id}/messages", shape, History())
         turn = call(replace(request, target=f"/v1/threads/{LONG_THREAD}/messages"))["turn"]
     assert call(Request("GET", f"/v1/tasks/{turn}?wait_s=45"))["state"] == "succeeded"
+    call(replace(build("POST", "/v1/threads/{id}/messages", first, History()), target="/v1/threads/file/messages"))
     call(Request("PUT", "/v1/blobs/echo", bytes(10_000_000)))
     task = call(Request("POST", "/v1/tasks/large?wait_s=45", b'{"size_chars": 4000000}'))
     assert task["state"] == "succeeded", task

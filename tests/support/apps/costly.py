@@ -32,11 +32,7 @@ async def large(ctx: Context, size_chars: int) -> str:
     """Emit and return much more than was sent."""
     for _ in range(8):
         await ctx.emit("\x01" * 80_000)
-
-    async def write() -> str:
-        return "a" * size_chars
-
-    return await ctx.step("write", write)
+    return "a" * size_chars
 
 
 class Anybody(RelayVerifier):

@@ -50,6 +50,8 @@ KEEPALIVE_S = 2.0
 """Interval at which a stream sends a comment, and checks its token again. It is half of `SILENCE_S_MAX`."""
 EVENT_STREAM = "text/event-stream"
 TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
+OPENAPI_WORK_VALUES = 20_000
+"""Generating the OpenAPI document takes as long as parsing this many JSON values."""
 _PARSED_OPTIONS = ("wait_s", "priority", "on_busy")
 
 Query = TypeVar("Query", bound=schema.Query)
@@ -99,6 +101,7 @@ class TaskRoutes:
 
     async def _openapi(self, request: web.Request) -> web.Response:
         token, router = await self.authorize(request, "ListTasks")
+        await usage_of(request).charge(0, OPENAPI_WORK_VALUES)
         return json_response(openapi_document(await router.catalog.get(), token.scope, self._webhook_paths))
 
     async def _mint(self, request: web.Request) -> web.Response:

@@ -51,7 +51,7 @@ FREE_BYTES_MAX = 4 << 10
 """The largest body or part of a response that is not charged. The rates of requests and of a reply's words bound it."""
 VALUE_BYTES = 200
 """The memory of a parsed JSON value."""
-PARSED_BYTES_MAX = 48 << 20
+PARSED_BYTES_MAX = 40 << 20
 """The most that a parsed body counts, so that the largest one fits into its caller's limit with its response."""
 PART_COPIES = 3
 """A part of a stream stays in memory until the next one, as do its page and the objects between the two."""
@@ -143,6 +143,9 @@ class Usage:
     async def charge_parsing(self, size_bytes: int, value_count: int) -> None:
         """Count a body that is about to be parsed, and that stays in memory. Raises Overloaded."""
 
+    def hold_history(self, size_bytes: int) -> None:
+        """Count the events that the request has read and keeps, instead of any earlier ones. Raises Overloaded."""
+
     def count_follower(self) -> None:
         """Count the request as a stream that has changed nothing, and may stay open for ever. Raises TooBusy."""
 
@@ -189,6 +192,7 @@ class UserUsage(Usage):
     _has_place = False
     _is_follower = False
     _body_bytes = 0
+    _history_bytes = 0
     _response_bytes = 0
     _is_within_part = False
     """Whether only the beginning of a part has been sent."""
@@ -232,6 +236,10 @@ class UserUsage(Usage):
         """Count what the user's owner has sent. This is the router's meter."""
         size_work_s = message.ByteSize() * pacing.BYTE_WORK_S
         await self._work(pacing.CALL_WORK_S + size_work_s + _count_rows(message) * pacing.ROW_WORK_S)
+
+    def hold_history(self, size_bytes: int) -> None:
+        hold_body(self._request, self._body_bytes + size_bytes + self._response_bytes)
+        self._history_bytes = size_bytes
 
     def count_follower(self) -> None:
         share = self._find_share()
@@ -300,7 +308,7 @@ class UserUsage(Usage):
             await asyncio.sleep(wait_s)
 
     def _hold_response(self, size_bytes: int) -> None:
-        hold_body(self._request, self._body_bytes + size_bytes)
+        hold_body(self._request, self._body_bytes + self._history_bytes + size_bytes)
         self._response_bytes = size_bytes
 
     async def _write(self, response: web.StreamResponse, data: bytes) -> None:

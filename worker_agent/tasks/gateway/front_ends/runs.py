@@ -45,6 +45,7 @@ class FrontEndRun:
 
     async def load(self, limit: int) -> None:
         """Read the last visible events, up to about HISTORY_BYTES."""
+        self._drop_events()
         await self.usage.take_room()
         page = self.page
         try:
@@ -62,9 +63,15 @@ class FrontEndRun:
             has_earlier = earlier.has_more
             events = [*earlier.events, *events]
             size_bytes += earlier.ByteSize()
+        self.usage.hold_history(size_bytes)
         self._note_ends(events)
         self.events = events
         self.has_earlier = has_earlier
+
+    def _drop_events(self) -> None:
+        if self.events:
+            self.events = []
+            self.usage.hold_history(0)
 
     def _note_ends(self, events: Sequence[ThreadEvent]) -> None:
         # An event that is not copied keeps its whole page in memory.
@@ -137,7 +144,7 @@ class FrontEndRun:
         await self._send_results()
         if self._is_over(position):
             return
-        self.events = []
+        self._drop_events()
         self.usage.return_room()
         async with aclosing(self.calls.follow(self.thread, position)) as updates:
             async for update in updates:
