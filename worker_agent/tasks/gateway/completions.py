@@ -189,7 +189,7 @@ class _Reply:
     ) -> None:
         self.response = response
         self.send = partial(usage.send, response)
-        self._take_room = usage.take_room
+        self._request_usage = usage
         self.shown_outputs = 0
         """How many values the task had emitted when an earlier reply ended with its question."""
         self._router = router
@@ -282,7 +282,8 @@ class _Reply:
         large = parse_reference(stored)
         if large:
             self._check_size(large.size_bytes)
-            await self._take_room(large.size_bytes)
+            await self._request_usage.take_room(large.size_bytes)
+            await self._request_usage.charge(large.size_bytes)
         text = await load_value(self._router.blobs(task.user), stored)
         if text != "null" and not text.startswith('"'):
             raise TaskFailed(f"task {task.id} ({task.name}) did not return text; return a str or None")
