@@ -43,7 +43,7 @@ from coordinator.features.tasks.waits import SIGNAL_BYTES_MAX, new_signal, parse
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.openapi import openapi_document
 from worker_agent.tasks.gateway.responses import describe_error, encode_event, encode_output, json_response
-from worker_agent.tasks.gateway.usage import CONNECTIONS_MAX, Shares, Usage, UserUsage, usage_of
+from worker_agent.tasks.gateway.usage import Shares, Usage, UserUsage, usage_of
 from worker_agent.tasks.gateway.watched import remaining_s
 
 KEEPALIVE_S = 2.0
@@ -225,7 +225,7 @@ class TaskRoutes:
         meter = None
         if token.scope.user:
             # The user tokens of one service share its name, but not its share of the port.
-            admit_caller(request, f"{token.name}/{token.scope.user}", CONNECTIONS_MAX)
+            admit_caller(request, f"{token.name}/{token.scope.user}", is_end_user=True)
             usage = UserUsage(request, self._shares, token.scope.user)
             await usage.begin()
             meter = usage.charge_read

@@ -2,12 +2,11 @@
 
 | What | Limit for a user's tokens | Beyond it |
 | --- | --- | --- |
-| Connections | `CONNECTIONS_MAX` | Their requests are refused, or are their last |
 | Requests | A rate (pacing.py), and `OPEN_REQUESTS_MAX` at once | They wait, and are refused after `WAIT_S_MAX` |
 | Streams that only follow | `FOLLOWERS_MAX` | They are refused |
 | Work: bytes and JSON values in either direction, and reads from the owner | A rate (pacing.py) | It waits |
 | Requests that are being worked on | Their *room* | They wait |
-| Bodies and responses in memory | The listener's limit for a caller | They are refused |
+| Connections, and bodies and responses in memory | The listener's limits for an end user | They are refused |
 
 A request needs room because its cost is known too late. A page's size is known once it has been read, and a body
 exists about eight times on its way to storage. A request returns its room before it waits for its caller or for a task,
@@ -34,8 +33,6 @@ from worker_agent.tasks.gateway import pacing
 from worker_agent.tasks.gateway.bodies import count_values
 from worker_agent.tasks.gateway.pacing import WAIT_S_MAX, RequestPacer, WorkPacer
 
-CONNECTIONS_MAX = 320
-"""It is more than the rate lets in at once, so that a flood's refusals can usually be held."""
 OPEN_REQUESTS_MAX = 48
 FOLLOWERS_MAX = 32
 """Such a stream may stay open for ever. The user's other places are left for sending messages, and for stopping."""

@@ -22,6 +22,8 @@ from coordinator.common.runtime.sockets import disconnect
 
 HEAD_BYTES_MAX = 32 << 10
 """The request line and all headers."""
+PIPELINED_BYTES_MAX = 64 << 10
+"""What may follow a request before its handler has returned."""
 ANONYMOUS_BODY_BYTES_MAX = 16 << 10
 DISCARDED_BYTES_MAX = 16 << 20
 """How much of a refused body is read and discarded. Many clients read the response only after sending all of it."""
@@ -161,6 +163,8 @@ class HttpConnection(asyncio.Protocol):
                 self._allow_body(request, ANONYMOUS_BODY_BYTES_MAX)
         else:
             self._deadline.cancel()
+            if self._held:
+                self._pass_on()
 
     def authenticate(self, request: web.Request) -> None:
         """Pass on the body, up to the application's limit."""
@@ -228,9 +232,18 @@ class HttpConnection(asyncio.Protocol):
                 self._pass_slice()
             else:
                 self._resuming = self._loop.create_task(self._resume())
-        if self._is_paused != bool(self._held) and not self._transport.is_closing():
-            self._is_paused = bool(self._held)
-            (self._transport.pause_reading if self._held else self._transport.resume_reading)()
+        must_pause = bool(self._held)
+        if must_pause and self._has_whole_request():
+            # Behind a pause, TLS would buffer another megabyte of what follows, which nothing counts.
+            must_pause = False
+            if len(self._held) > PIPELINED_BYTES_MAX:
+                self.abort(f"over {PIPELINED_BYTES_MAX} bytes were sent ahead of a response")
+        if self._is_paused != must_pause and not self._transport.is_closing():
+            self._is_paused = must_pause
+            (self._transport.pause_reading if must_pause else self._transport.resume_reading)()
+
+    def _has_whole_request(self) -> bool:
+        return self.request is not None and self.request.content.is_eof() and not self._is_upgraded
 
     async def _resume(self) -> None:
         await self._budget.wait()

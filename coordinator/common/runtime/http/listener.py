@@ -15,7 +15,6 @@ import asyncio
 import logging
 import socket
 import ssl
-import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -38,6 +37,12 @@ CALLER_BODY_BYTES_MAX = 64 << 20
 """The buffered bodies of one caller's open requests, and of their responses."""
 PORT_BODY_BYTES_MAX = 8 * CALLER_BODY_BYTES_MAX
 """Those of all callers, since anybody may be able to sign up. Small requests go on regardless."""
+USER_REQUESTS_MAX = 320
+"""The open and queued requests of an end user, who is not trusted. Each connection takes 50 KB with TLS."""
+USER_KEPT_MAX = 64
+"""An end user's connections that stay open after their response. One that has had a large body takes 500 KB."""
+USER_READ_AHEAD_COPIES = 3
+"""With TLS, the transport's buffers take twice as much again as the part of a body that is read ahead."""
 PAUSE_S = 0.04
 """The pause after 10 ms of work during a flood. A heartbeat needs many loop iterations, so most must be short."""
 LINGER_S = 2.0
@@ -79,10 +84,18 @@ PRIVATE_PORT = PortLimits(kept_share=0, anonymous_share=1 / 16, accepts_per_s=80
 class _Load:
     """One caller's open requests."""
 
+    is_end_user: bool
     requests: int = 0
     queued: int = 0
     """How many requests wait to begin or to be refused. The port can end those, so they use none of its share."""
     body_bytes: int = 0
+
+    def read_ahead_bytes(self, request: web.Request) -> int:
+        """Return what a request counts for the part of its body that the connection reads ahead of the handler."""
+        if not request.body_exists:
+            return 0
+        size_bytes = min(request.content_length or request.client_max_size, request.client_max_size)
+        return size_bytes * USER_READ_AHEAD_COPIES if self.is_end_user else size_bytes
 
     def describe(self, caller: str) -> str:
         """Return why the caller may not have more."""
@@ -295,26 +308,28 @@ class HttpListener:
                 self._release(connection)
             connection.end()
 
-    def _admit(self, request: web.Request, caller: str, connections_max: int) -> None:
+    def _admit(self, request: web.Request, caller: str, *, is_end_user: bool) -> None:
         connection = self._connections.get(request.protocol)
         if connection is None or connection.is_authenticated:
             return
+        load = self._loads.get(caller) or _Load(is_end_user)
+        has_too_many = is_end_user and load.requests >= USER_REQUESTS_MAX
+        has_too_much = request.body_exists and load.body_bytes >= CALLER_BODY_BYTES_MAX
+        if has_too_many or has_too_much:  # It earns no credit, or one caller could open connections without pause.
+            raise self._refusal(connection, load.describe(caller))
         if not connection.caller:
             self._credit = min(self._credit + CREDIT_EARNED, CREDIT_MAX)
-        load = self._loads.get(caller, _Load())
         # Nothing takes a place back from a caller, so each must leave as many as it has: one alone gets half.
         admitted_count = len(self._body_bytes)
         places_left = self._kept_max - (admitted_count - len(self._queued))
         places_taken = load.requests - load.queued
-        if load.requests >= connections_max or (places_taken and places_taken >= places_left):
-            raise self._refusal(connection, load.describe(caller))
-        if request.body_exists and load.body_bytes >= CALLER_BODY_BYTES_MAX:
+        if places_taken and places_taken >= places_left:
             raise self._refusal(connection, load.describe(caller))
         if connection in self._anonymous and not self._make_room():
             raise self._refusal(connection, "the server has too many connections; try again")
         self._anonymous.pop(connection, None)
         self._idle_since_s.pop(connection, None)
-        body_bytes = _read_ahead_bytes(request)
+        body_bytes = load.read_ahead_bytes(request)
         self._loads[caller] = load
         load.requests += 1
         load.body_bytes += body_bytes
@@ -324,7 +339,7 @@ class HttpListener:
             self._uncount(connection)
             connection.caller = caller
             self._connection_counts[caller] = self._connection_counts.get(caller, 0) + 1
-        if self._connection_counts[caller] > connections_max:
+        if is_end_user and self._connection_counts[caller] > USER_KEPT_MAX:
             connection.close_after_response()
         connection.authenticate(request)
 
@@ -347,9 +362,9 @@ class HttpListener:
         connection = self._connections.get(request.protocol)
         if connection is None:
             raise ConnectionResetError
-        size_bytes = max(size_bytes, _read_ahead_bytes(request))
-        added_bytes = size_bytes - self._body_bytes[connection]
         load = self._loads[connection.caller]
+        size_bytes = max(size_bytes, load.read_ahead_bytes(request))
+        added_bytes = size_bytes - self._body_bytes[connection]
         if added_bytes > 0 and load.body_bytes + added_bytes > CALLER_BODY_BYTES_MAX:
             raise self._refusal(connection, load.describe(connection.caller))
         is_large = size_bytes > request.client_max_size
@@ -384,24 +399,16 @@ class HttpListener:
 _LISTENER = web.AppKey("listener", HttpListener)
 
 
-def _read_ahead_bytes(request: web.Request) -> int:
-    """Return how much of a body the connection reads ahead of the handler."""
-    if not request.body_exists:
-        return 0
-    return min(request.content_length or request.client_max_size, request.client_max_size)
-
-
-def admit_caller(request: web.Request, caller: str, connections_max: int = sys.maxsize) -> None:
+def admit_caller(request: web.Request, caller: str, *, is_end_user: bool = False) -> None:
     """Count a request as an authenticated caller's, and let its body in. Further calls do nothing.
 
     Args:
-        connections_max: How many requests the caller may have open or queued, and how many connections it may leave
-            idle. Each takes memory, 50 KB with TLS.
+        is_end_user: The caller is one person whom nobody has vetted, so its connections are limited too.
 
     Raises:
         Overloaded: The caller already holds its share of the port's connections or memory, or the port is full.
     """
-    request.app[_LISTENER]._admit(request, caller, connections_max)
+    request.app[_LISTENER]._admit(request, caller, is_end_user=is_end_user)
 
 
 def queued(request: web.Request, timeout_s: float) -> AbstractAsyncContextManager[None]:

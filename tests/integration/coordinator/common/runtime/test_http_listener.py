@@ -87,7 +87,7 @@ class Port(AsyncExitStack):
     async def _handle(self, request: web.Request) -> web.StreamResponse:
         try:
             if caller := request.headers.get("Caller"):
-                admit_caller(request, caller, 2 if caller == "limited" else CONNECTIONS_MAX * 2)
+                admit_caller(request, caller, is_end_user=caller == "limited")
         except Overloaded:
             return web.Response(status=429, text="no bytes.")
         if request.path == "/wait":
@@ -302,13 +302,17 @@ async def test_held_refusals_do_not_reduce_their_own_callers_share(port: Port) -
     await port.open_requests("/wait", CONNECTIONS_MAX // 2, caller="backend")
 
 
-async def test_a_limited_caller_has_few_requests_even_if_they_are_queued(port: Port) -> None:
+async def test_an_end_user_has_few_requests_even_if_they_are_queued(
+    port: Port, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http_listener, "USER_REQUESTS_MAX", 2)
     await port.open_requests("/hold", 2, caller="limited")
     assert b" 429 " in await port.ask(request(caller="limited"))
 
 
-async def test_a_limited_caller_leaves_few_connections_idle(port: Port) -> None:
+async def test_an_end_user_leaves_few_connections_idle(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is not refused, because they may be a proxy's. A connection counts for whoever has used it last."""
+    monkeypatch.setattr(http_listener, "USER_KEPT_MAX", 2)
     streams = [await port.send(request(caller="limited")) for _ in range(3)]
     responses = [await next_response(each) for each in streams]
     assert [b" 200 " in each for each in responses] == [True] * 3
@@ -318,6 +322,12 @@ async def test_a_limited_caller_leaves_few_connections_idle(port: Port) -> None:
     kept[1].write(request(caller="ann"))
     await next_response(kept)
     assert b"Connection: close" not in await port.ask(request(caller="limited"))
+
+
+async def test_little_may_be_sent_ahead_of_a_response(port: Port) -> None:
+    [stream] = await port.open_requests("/wait", 1)
+    stream[1].write(bytes(1 << 20))
+    await port.refused("ahead of a response")
 
 
 async def test_bodies_in_tiny_chunks_keep_no_other_body_waiting(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
