@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -34,6 +34,8 @@ class RemoteBlobs:
     user: str
     credential: Callable[[], TaskCredential] | None = None
     timeout_s: float = TIMEOUT_S
+    before_call: Callable[[], Awaitable[None]] | None = None
+    """Counts each call, and may delay it."""
 
     def __post_init__(self) -> None:
         if self.user != "":
@@ -107,4 +109,6 @@ class RemoteBlobs:
         request.user = self.user
         owner = owner_of(self.user, request.id) if hasattr(request, "id") else self.user
         check_key(owner, "user")
+        if self.before_call:
+            await self.before_call()
         return await self.calls.call_primary(key_hash(owner), attempt, self.timeout_s, request=request)

@@ -24,7 +24,7 @@ BURST_WORK_S = 0.25
 BYTE_WORK_S = 10e-9
 VALUE_WORK_S = 2e-6
 """Parsing or encoding a JSON value, with the object that stands for it."""
-CALL_WORK_S = 300e-6
+CALL_WORK_S = 500e-6
 """Both ends of a call to the user's owner."""
 ROW_WORK_S = 15e-6
 """Reading one event, task or thread of a page."""

@@ -228,7 +228,7 @@ class TaskRoutes:
             admit_caller(request, f"{token.name}/{token.scope.user}", is_end_user=True)
             usage = UserUsage(request, self._shares, token.scope.user)
             await usage.begin()
-            meter = usage.charge_read
+            meter = usage.charge_call
         else:
             admit_caller(request, token.name)
             Usage(request, self._shares, request.query.get("user", ""))

@@ -4,7 +4,7 @@
 | --- | --- | --- |
 | Requests | A rate (pacing.py), and `OPEN_REQUESTS_MAX` at once | They wait, and are refused after `WAIT_S_MAX` |
 | Streams that only follow | `FOLLOWERS_MAX` | They are refused |
-| Work: bytes and JSON values in either direction, and reads from the owner | A rate (pacing.py) | It waits |
+| Work: bytes and JSON values in either direction, and calls to the owner | A rate (pacing.py) | It waits |
 | Requests that are being worked on | Their *room* | They wait |
 | Connections, and bodies and responses in memory | The listener's limits for an end user | They are refused |
 
@@ -229,10 +229,12 @@ class UserUsage(Usage):
         self._body_bytes = min(size_bytes + value_count * VALUE_BYTES, PARSED_BYTES_MAX)
         hold_body(self._request, self._body_bytes)
 
-    async def charge_read(self, message: Message) -> None:
-        """Count what the user's owner has sent. This is the router's meter."""
-        size_work_s = message.ByteSize() * pacing.BYTE_WORK_S
-        await self._work(pacing.CALL_WORK_S + size_work_s + _count_rows(message) * pacing.ROW_WORK_S)
+    async def charge_call(self, message: Message | None) -> None:
+        """Count a call to the user's owner, and what that has sent. This is the router's meter."""
+        work_s = pacing.CALL_WORK_S
+        if message is not None:
+            work_s += message.ByteSize() * pacing.BYTE_WORK_S + _count_rows(message) * pacing.ROW_WORK_S
+        await self._work(work_s)
 
     def hold_history(self, size_bytes: int) -> None:
         hold_body(self._request, self._body_bytes + size_bytes + self._response_bytes)
