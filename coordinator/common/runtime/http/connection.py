@@ -316,6 +316,8 @@ class HttpConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(SEND_BUFFER_BYTES)
+        if hasattr(transport, "set_read_buffer_limits"):  # TLS would read another 256 KiB after a pause.
+            transport.set_read_buffer_limits(SLICE_BYTES)
         self.http.connection_made(transport)
         if self._on_close is None:
             self._transport.abort()

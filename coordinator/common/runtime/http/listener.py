@@ -47,6 +47,8 @@ PAUSE_S = 0.04
 """The pause after 10 ms of work during a flood. A heartbeat needs many loop iterations, so most must be short."""
 LINGER_S = 2.0
 """How long a refused body may keep arriving. Closing sooner could reset the connection before the refusal is read."""
+LINGERING_MAX = 16
+"""How many refused bodies may keep arriving at once. Each takes over a megabyte of buffers with TLS."""
 LAST_REQUEST_S = 1.0
 """How long a closing or full port waits for one more request on a connection. It may already be on its way."""
 CLOSE_POLL_S = 0.01
@@ -137,6 +139,8 @@ class HttpListener:
         """The kept connections that have no admitted request, oldest first."""
         self._queued: dict[HttpConnection, asyncio.Timeout] = {}
         """The kept connections whose request is queued, oldest first, each with the time limit of its wait."""
+        self._lingering: dict[HttpConnection, None] = {}
+        """The connections that discard the rest of a body, oldest first."""
         self._loads: dict[str, _Load] = {}
         self._connection_counts: Counter[str] = Counter()
         """For each caller, the connections on which it was the last to be admitted."""
@@ -273,6 +277,7 @@ class HttpListener:
         self._idle_since_s.pop(connection, None)
         self._queued.pop(connection, None)
         del self._connections[connection.http]
+        self._lingering.pop(connection, None)
         self._uncount(connection)
         if reason:
             self._on_refusal("connection", "HTTP", reason, connection.address)
@@ -307,6 +312,15 @@ class HttpListener:
             if connection in self._body_bytes:
                 self._release(connection)
             connection.end()
+            if request.body_exists and not request.content.is_eof():
+                self._linger(connection)
+
+    def _linger(self, connection: HttpConnection) -> None:
+        if connection.http not in self._connections:
+            return
+        self._lingering[connection] = None
+        if len(self._lingering) > LINGERING_MAX:
+            next(iter(self._lingering)).abort()  # Its response has been sent.
 
     def _admit(self, request: web.Request, caller: str, *, is_end_user: bool) -> None:
         connection = self._connections.get(request.protocol)

@@ -146,6 +146,7 @@ def make_turn(request: ChatRequest, task: TaskDefinition, has_thread: bool = Fal
         text, other_parts = _split(request.messages[-1])
     if "message" in parameters and not has_thread:
         arguments["message"] = text
+    digest = hashlib.sha256(request.__pydantic_serializer__.to_json(request)).hexdigest()[:32]
     try:
         encoded = plain_to_json(arguments)
     except ValueError:
@@ -153,7 +154,7 @@ def make_turn(request: ChatRequest, task: TaskDefinition, has_thread: bool = Fal
     return TurnInput(
         arguments=encoded,
         ignored=sorted(ignored),
-        digest=hashlib.sha256(request.__pydantic_serializer__.to_json(request)).hexdigest()[:32],
+        digest=digest,
         text=text,
         files=[_file_of(part) for part in other_parts] if has_thread else [],
     )

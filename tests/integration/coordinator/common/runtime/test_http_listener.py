@@ -330,6 +330,18 @@ async def test_little_may_be_sent_ahead_of_a_response(port: Port) -> None:
     await port.refused("ahead of a response")
 
 
+async def test_few_refused_bodies_keep_arriving(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_listener, "LINGERING_MAX", 1)
+    monkeypatch.setattr(http_listener, "LINGER_S", 10 * WAIT_S)
+    async with Port() as patient:
+        await patient.start()
+        unfinished = request("/no/route", body=bytes(1_000))[:-1]
+        older = await patient.send(unfinished)
+        assert b" 404 " in await older[0].readline()
+        assert b" 404 " in await (await patient.send(unfinished))[0].readline()
+        await closed(older)
+
+
 async def test_bodies_in_tiny_chunks_keep_no_other_body_waiting(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
     """They take turns with each other. Here, no turn ever ends."""
     monkeypatch.setattr("coordinator.common.runtime.http.connection.TINY_CHUNKS_PAUSE_S", 10 * WAIT_S)
