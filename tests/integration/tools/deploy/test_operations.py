@@ -133,6 +133,8 @@ def test_configuring_each_proxy(operator: Terminal) -> None:
             with operator.running(command, until="updated"):
                 operator.wait_for(f"curl -fsS http://127.0.0.1:{port}/health")
     operator.run("pgrep -u haproxy haproxy")
+    # This request passes through a relay's socket file, which HAProxy must reach after giving up root.
+    operator.wait_for("curl -sS http://127.0.0.1/v1/tasks/unknown | grep Unauthenticated")
     operator.run("nginx -s stop")
 
 

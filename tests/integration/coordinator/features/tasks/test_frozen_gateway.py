@@ -165,9 +165,11 @@ async def haproxy_before(directory: Path, gateways: dict[str, str], connections_
         ]
         config = directory / "haproxy.cfg"
         config.write_text(render_haproxy(Edge(tuple(backends), listen=listen)))
-        arguments = ["-f", str(config), "-n", str(connections_max)]
+        arguments = ["-f", config.name, "-n", str(connections_max)]
         environment = os.environ | HAPROXY.environment
-        process = await asyncio.create_subprocess_exec(require_program(HAPROXY), *arguments, env=environment)
+        process = await asyncio.create_subprocess_exec(
+            require_program(HAPROXY), *arguments, cwd=directory, env=environment
+        )
         stack.push_async_callback(process.wait)
         stack.callback(process.kill)
         http = await stack.enter_async_context(aiohttp.ClientSession(f"http://{listen}"))

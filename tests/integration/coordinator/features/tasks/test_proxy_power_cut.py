@@ -53,7 +53,7 @@ def cut_power_during_call(directory: Path, haproxy: Path) -> None:
     config = directory / "haproxy.cfg"
     config.write_text(render_haproxy(Edge((Backend("w1", "10.9.0.1:7501", weight=1),), listen="127.0.0.1:8080")))
     subprocess.Popen(on_host(1, sys.executable, "-c", GATEWAY))
-    subprocess.Popen([haproxy, "-f", config, "-n", "10"], env=os.environ | HAPROXY.environment)
+    subprocess.Popen([haproxy, "-f", config.name, "-n", "10"], cwd=directory, env=os.environ | HAPROXY.environment)
     with wait_until(try_to_call, "a call is connected") as call, suppress(ConnectionError):
         set_link(1, "down")
         deadline_s = time.monotonic() + 1.5 * WAIT_S
@@ -77,7 +77,7 @@ def cut_power_between_requests(directory: Path, haproxy: Path) -> None:
     for host in (1, 2):
         subprocess.Popen(["nsenter", f"--net=/run/netns/h{host}", sys.executable, "-c", GATEWAY])
         wait_until(partial(is_answered, f"10.9.0.{host}:7501"), f"gateway {host} listens")
-    subprocess.Popen([haproxy, "-f", config, "-n", "100"], env=os.environ | HAPROXY.environment)
+    subprocess.Popen([haproxy, "-f", config.name, "-n", "100"], cwd=directory, env=os.environ | HAPROXY.environment)
     wait_until(partial(is_answered, "127.0.0.1:8080"), "HAProxy listens")
     with ThreadPoolExecutor(10) as callers:
         assert all(callers.map(is_answered, ["127.0.0.1:8080"] * 2))
