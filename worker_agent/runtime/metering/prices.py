@@ -10,6 +10,7 @@ import math
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
+from datetime import UTC, datetime
 from functools import cache, lru_cache
 from itertools import product
 from typing import TYPE_CHECKING
@@ -17,11 +18,13 @@ from typing import TYPE_CHECKING
 from coordinator.common.config.sdk import PriceSettings
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.usage import Usage
+from worker_agent.common.conversation.budget import TOKEN_BYTES
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.metering.call import ModelRequest, ModelResponse
 
 if TYPE_CHECKING:
     from genai_prices.data_snapshot import DataSnapshot
+    from genai_prices.types import ModelInfo
 
 _SEARCH_UNITS = ("web_searches", "storage_searches")
 _CORE_UNITS = (
@@ -47,13 +50,38 @@ def _table() -> DataSnapshot:
 
 
 @lru_cache
-def listed_window_tokens(model: str) -> int:
-    """Return a model's context window in tokens from genai-prices, or 0 if unknown. Call `Prices.load` first."""
+def _listed_model(model: str) -> ModelInfo | None:
     try:
         _, listed = _table().find_provider_model(model, provider=None, provider_id=None, provider_api_url=None)
     except LookupError:
+        return None
+    return listed
+
+
+def listed_window_tokens(model: str) -> int:
+    """Return a model's context window in tokens from genai-prices, or 0 if unknown. Call `Prices.load` first."""
+    listed = _listed_model(model)
+    if listed is None:
         return 0
     return listed.context_window or 0
+
+
+@lru_cache
+def _largest_window_tokens(model: str) -> int:
+    """Return the most tokens that a model reads for any account, or 0 if unknown.
+
+    A price for prompts beyond the listed window shows that some accounts have a larger one.
+    """
+    from genai_prices.types import TieredPrices
+
+    listed = _listed_model(model)
+    if listed is None or not listed.context_window:
+        return 0
+    price = listed.get_prices(datetime.now(UTC)).input_mtok
+    tiers = price.tiers if isinstance(price, TieredPrices) else []
+    if any(tier.start >= listed.context_window for tier in tiers):
+        return 0
+    return listed.context_window
 
 
 class Prices:
@@ -88,8 +116,9 @@ class Prices:
 
     def price_most(self, request: ModelRequest) -> Usage:
         """Return the most that a call can use, with its cost."""
-        window_tokens = listed_window_tokens(request.model) or request.input_tokens_max
-        readable_tokens = max(window_tokens, request.input_tokens)  # An account may have a larger window.
+        window_tokens = _largest_window_tokens(request.model) or request.input_tokens_max
+        # The window caps only the guess at a document's length. Text counts in full, in case the table is wrong.
+        readable_tokens = max(window_tokens, TOKEN_BYTES * request.input_tokens)
         input_tokens = min(request.input_tokens_max, readable_tokens)
         most = Usage(input_tokens, output_tokens=request.output_tokens_max, is_estimate=True)
         return self.price(request, ModelResponse(most))

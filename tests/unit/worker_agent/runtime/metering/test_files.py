@@ -7,9 +7,11 @@ from typing import Any
 import pytest
 
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.usage import Usage
 from tests.support.pdf import pdf_with_text
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.formats import describe, gemini_as_chat
+from worker_agent.runtime.metering.call import ModelResponse
 from worker_agent.runtime.metering.files import DOCUMENT, IMAGE, WINDOW_TOKENS, FileTokens
 from worker_agent.runtime.metering.prices import Prices
 
@@ -52,3 +54,25 @@ def test_other_files_count_by_their_kind_and_size() -> None:
 @pytest.mark.parametrize(("model", "expected"), [("gpt-4o", 128_000), ("unlisted", WINDOW_TOKENS)])
 def test_a_document_holds_what_its_model_can_read(model: str, expected: int) -> None:
     assert estimates(file(b"%PDF"), model).generous == expected
+
+
+@pytest.mark.parametrize(
+    ("model", "part", "billed_tokens"),
+    [
+        ("claude-sonnet-4-5", {"type": "text", "text": "1,a;" * 190_000}, 760_000),
+        ("claude-sonnet-4-5", file(b"%PDF"), WINDOW_TOKENS),
+        ("gpt-4o", {"type": "text", "text": "1,a;" * 100_000}, 400_000),
+    ],
+    ids=["text in the dearer tier", "a document in the dearer tier", "text beyond the listed window"],
+)
+def test_the_hold_covers_a_prompt_beyond_the_listed_window(
+    model: str, part: dict[str, Any], billed_tokens: int
+) -> None:
+    """Otherwise parallel calls overdraw a budget by as much as each costs more than it holds."""
+    prices = Prices(SdkSettings.from_config(ClusterConfig(), Path()))
+    request = describe("chat/completions", "", {"model": model, "messages": [{"role": "user", "content": [part]}]}, 100)
+    billed_usd = prices.price(request, ModelResponse(Usage(billed_tokens, output_tokens=100))).cost_usd
+    held_usd = prices.price_most(request).cost_usd
+    assert billed_usd
+    assert held_usd
+    assert held_usd >= billed_usd
