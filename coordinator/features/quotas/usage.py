@@ -56,7 +56,7 @@ class UsageTotal:
     cached_tokens: int = 0
     output_tokens: int = 0
     cost_usd: float | None = 0
-    """Without the unpriced calls. None if all calls are unpriced."""
+    """What was charged: for an unpriced call, what it had reserved. None if that is 0 and all calls are unpriced."""
     unpriced_calls: int = 0
     estimated_calls: int = 0
     """Calls whose tokens the provider did not count, such as cancelled streams."""
@@ -66,6 +66,6 @@ class UsageTotal:
         """Add up usage. `labels` are the result's values for the first fields in DIMENSIONS, in that order."""
         listed = list(parts)
         sums = {name: sum(getattr(part, name) or 0 for part in listed) for name in COUNTERS}
-        is_unknown = 0 < sums["calls"] == sums["unpriced_calls"]
+        is_unknown = 0 < sums["calls"] == sums["unpriced_calls"] and not sums["cost_usd"]
         fields = {name: round(value) for name, value in sums.items()} | dict(zip(DIMENSIONS, labels, strict=False))
         return cls(**fields | {"cost_usd": None if is_unknown else round(sums["cost_usd"], 10)})

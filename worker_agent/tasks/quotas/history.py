@@ -113,14 +113,14 @@ class Changes:
             self.add(labels._replace(user=ERASED_USER), counts)
 
     def rows(self, stored: Sequence[bytes | None]) -> dict[str, bytes | None]:
-        """Return the new value of each changed row, or None to delete a row that has no calls left.
+        """Return the new value of each changed row, or None to delete a row that has no calls or money left.
 
         `stored` has the current values for the keys of `added`, in the same order.
         """
         rows: dict[str, bytes | None] = {}
         for (key, added), row in zip(self.added.items(), stored, strict=True):
             counts = added.plus(json.decode(row)) if row else added
-            rows[key] = json.encode(counts) if counts.calls > 0 else None
+            rows[key] = json.encode(counts) if counts.calls > 0 or counts.cost_usd > 0 else None
         return rows
 
 

@@ -5,6 +5,7 @@ Invariants:
 - A reservation is closed once: by its settlement, or by expiry. Expiry charges what a model call last reported, and
   otherwise what is held, since that may be spent. A task's late settlement is charged the difference.
 - A reservation expires early when a later attempt of its task reserves, so a dead attempt never blocks its successor.
+- All money that is charged is in the history too, so an operator can find whoever has used up a shared budget.
 - Between ticks, memory holds only the open reservations and the day's top users. Accounts live in storage.
 
 One tick is `begin`, `supply` with the rows that it names, any calls of `apply`, `reset` and `describe`, and
@@ -339,6 +340,8 @@ class Ledger:
         for account in accounts:
             account.charge(spend)
             account.hold(reservation.hold)
+        if spend.get("usd"):
+            self._record(reservation, Counts(cost_usd=spend["usd"]))
         self._changed.update(reservation.subjects)
         self._open.put(reservation_id, reservation)
         return QuotaDecision(allowed=True, reservation_id=reservation_id, held=reservation.hold)
@@ -438,13 +441,24 @@ class Ledger:
     def _close(self, reservation_id: str, used: Amounts, counts: Counts) -> None:
         """Release a reservation. Add `used` to its accounts, and `counts` to the history."""
         reservation = self._open.remove(reservation_id)
-        if reservation.labels and any(counts):
-            self.history.add(reservation.labels, counts)
+        charged_usd = used.get("usd", 0)
+        if charged_usd != counts.cost_usd:
+            counts = counts._replace(cost_usd=charged_usd)
+        if charged_usd or (reservation.labels and any(counts)):
+            self._record(reservation, counts)
         for subject in reservation.subjects:
             account = self._accounts[subject]
             account.release(reservation.hold)
             account.charge(used)
         self._changed.update(reservation.subjects)
+
+    def _record(self, reservation: Reservation, counts: Counts) -> None:
+        """Add `counts` to the history. A reservation that is no model call has no task and no model there."""
+        labels = reservation.labels
+        if labels is None:
+            users = [subject.name for subject in reservation.subjects if subject.scope == "user"]
+            labels = Labels(day=self._day, user=users[0] if users else "", task="", model="")
+        self.history.add(labels, counts)
 
 
 def _required(reservation: Reservation, spend: Amounts) -> Amounts:

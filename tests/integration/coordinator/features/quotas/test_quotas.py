@@ -221,6 +221,7 @@ def test_an_operator_corrects_a_charge_that_has_stopped_everybody(
         charge_a_million(client, "mallory")
         assert "`clusterctl quota reset`" in client.quotas.reserve("honest", 1, cost_usd=1).reason
         wait_until(lambda: "`clusterctl quota reset`" in clusterctl("status"), "the status names the command")
+        assert "mallory" in clusterctl("quota usage --by user")
         assert "unknown budget 'usd_per_year'" in clusterctl("quota reset user mallory usd_per_year=1")
         assert "user mallory usd_per_month 1,000,000 2" in clusterctl("quota reset user mallory usd_per_month=2")
         client.quotas.settle(client.quotas.reserve("honest", 1, cost_usd=1).reservation_id, 0)

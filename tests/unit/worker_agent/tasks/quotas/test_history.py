@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from coordinator.api.v1.quota_pb2 import GetUsageHistoryRequest, QuotaDecision, RenewQuota, SettleQuota
+from coordinator.api.v1.quota_pb2 import GetUsageHistoryRequest, ModelUsage, QuotaDecision, RenewQuota, SettleQuota
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.usage import Usage
-from coordinator.features.quotas.usage import ERASED_USER
+from coordinator.features.quotas.usage import ERASED_USER, UsageTotal
 from tests.unit.worker_agent.tasks.quotas.test_ledger import Driver
 from worker_agent.tasks.quotas import history
 from worker_agent.tasks.quotas.history import DAY_MS
@@ -116,3 +116,35 @@ def test_erasing_keeps_the_totals() -> None:
 def test_invalid_queries(query: dict[str, Any]) -> None:
     with pytest.raises(InvalidRequest):
         select(Driver(), **query)
+
+
+MILLION = {"usd": 1e6}
+NO_CALL = ModelUsage(cost_usd=1e6)
+FALSE_CHARGES: dict[str, tuple[dict[str, Any], SettleQuota | None]] = {
+    "spent at once": ({"spend": MILLION}, None),
+    "held until it expires": ({"hold": MILLION}, None),
+    "settled without a call": ({}, SettleQuota(used=MILLION)),
+    "a call that is settled without usage": ({"usage": PROMPT.to_proto()}, SettleQuota(used=MILLION)),
+    "usage that counts no call": ({"usage": PROMPT.to_proto()}, SettleQuota(usage=NO_CALL)),
+    "an estimate that counts no call": ({"usage": NO_CALL}, None),
+    "a call without a price": (
+        {"hold": MILLION, "usage": PROMPT.to_proto()},
+        SettleQuota(usage=Usage(5, cost_usd=None).to_proto()),
+    ),
+}
+
+
+@pytest.mark.parametrize("way", FALSE_CHARGES)
+def test_the_history_shows_whoever_was_charged(way: str) -> None:
+    """A stolen instance can send any of these, and the guide tells the operator to look in the history."""
+    quota = Driver()
+    fields, settlement = FALSE_CHARGES[way]
+    reservation = quota.reserve(0, is_sent=True, **fields)
+    if settlement:
+        assert quota.apply(reservation.reservation_id, settle=settlement).allowed
+    quota.now_ms += 61_000
+    assert quota.usage("usd_per_day") == 1e6
+
+    sums = history.Sums(["user"])
+    sums.add(select(quota, by=["user"]))
+    assert {each.user: UsageTotal.of([each.usage]).cost_usd for each in sums.groups()} == {"ann": 1e6}
