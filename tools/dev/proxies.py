@@ -62,17 +62,19 @@ class Proxy:
         address: str = "",
         log: IO[bytes] | None = None,
         nginx_settings: str = "",
+        connections_max: int = 512,
     ) -> None:
         """Keep its files beside the cluster's configuration.
 
         By default, listen on a free port of loopback, and share this process's output.
-        `nginx_settings` go into the http block of nginx.conf.
+        `nginx_settings` go into the http block of nginx.conf. `connections_max` does not apply to Traefik.
         """
         self.name = executable.name
         self.address = address or f"127.0.0.1:{free_ports(1)[0]}"
         self._executable = executable
         self._log = log
         self._nginx_settings = nginx_settings
+        self._connections_max = connections_max
         self._config_path = config_path
         self._directory = config_path.parent / self.name
         self.file = self._directory / ("agents.yml" if self.name == "traefik" else "agents.conf")
@@ -90,19 +92,20 @@ class Proxy:
                 yield
 
     @contextmanager
-    def running_for(self, backends: Iterable[Backend]) -> Iterator[None]:
+    def running_for(self, backends: Iterable[Backend], *, trusted_proxies: tuple[str, ...] = ()) -> Iterator[None]:
         """Start the proxy for fixed gateways, without a watcher. Does not wait until it listens."""
         self._directory.mkdir()
-        self.file.write_text(RENDERERS[self.name](Edge(tuple(backends), listen=self.address)))
+        edge = Edge(tuple(backends), listen=self.address, trusted_proxies=trusted_proxies)
+        self.file.write_text(RENDERERS[self.name](edge))
         with self._serving():
             yield
 
     def _serving(self) -> AbstractContextManager[None]:
         if self.name == "nginx":
-            write_nginx_main(self._directory, settings=self._nginx_settings)
+            write_nginx_main(self._directory, connections_max=self._connections_max, settings=self._nginx_settings)
         arguments = {
             "nginx": "-e stderr -p . -c nginx.conf",
-            "haproxy": "-W -f agents.conf -p pid -n 500",
+            "haproxy": f"-W -f agents.conf -p pid -n {self._connections_max}",
             "traefik": (
                 f"--entrypoints.agents.address={self.address} --providers.file.filename={shlex.quote(str(self.file))} "
                 "--global.checknewversion=false"

@@ -17,13 +17,14 @@ from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import ConfigError, CoordinatorError
-from coordinator.common.runtime.http.listener import PUBLIC_PORT, HttpListener
+from coordinator.common.runtime.http.listener import PUBLIC_PORT, HttpListener, is_admitted
 from coordinator.common.runtime.http.server import STOP_TIMEOUT_S
 from coordinator.common.tls import audit
 from coordinator.common.tls.credentials import Credentials
 from coordinator.features.auth.tokens.settings import SignInSettings
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
+from coordinator.features.tasks.edge.model import ANONYMOUS_HEADER, INSTANCE_HEADER
 from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.tasks.executor.executor import Executor
 from worker_agent.tasks.gateway.calls.sockets import CallSockets
@@ -156,7 +157,9 @@ class Gateway:
 
     async def _add_headers(self, request: web.Request, response: web.StreamResponse) -> None:
         response.headers.setdefault("Cache-Control", "no-store")
-        response.headers["X-Instance-Id"] = self._settings.id
+        response.headers[INSTANCE_HEADER] = self._settings.id
+        if not is_admitted(request):
+            response.headers[ANONYMOUS_HEADER] = "true"
         if self._is_leaving and not isinstance(response, web.WebSocketResponse):
             response.force_close()
             response.headers["Connection"] = "close"

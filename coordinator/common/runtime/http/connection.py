@@ -2,7 +2,10 @@
 
 aiohttp parses whatever arrives, and has no deadline for a body or a slow reader. This layer passes it one request head,
 then as much of the body as the caller is entitled to, and the next head only after the handler has returned.
-Everything else stays in the kernel's buffer. A request that does not authenticate is its connection's last.
+Everything else stays in the kernel's buffer.
+
+A request that does not authenticate leaves its connection open, since a proxy shares that between callers and would
+need a new TLS handshake. But the next request on it is read within the budget for anonymous ones.
 """
 
 from __future__ import annotations
@@ -81,8 +84,8 @@ class HttpConnection(asyncio.Protocol):
         """Who last authenticated on this connection. A proxy shares one between callers."""
         self.is_authenticated = False
         """Whether the latest request has authenticated."""
-        self.has_credit = False
-        """Whether the head of its first request is read as promptly as a known caller's."""
+        self.is_prompt = False
+        """Whether small input skips the budget: after a request that has authenticated, or on the listener's credit."""
         self._socket = connection
         self._budget = budget
         self._tiny_chunks_turn = tiny_chunks_turn
@@ -142,7 +145,12 @@ class HttpConnection(asyncio.Protocol):
         if self._is_last_request:
             return False
         # The next head must start right after the bytes passed on. Only aiohttp knows where a chunked body ends.
-        return self.is_authenticated and (not request.body_exists or request.content_length == self._passed_bytes)
+        return not request.body_exists or request.content_length == self._passed_bytes
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it has had a request, and the next has not begun."""
+        return self._phase is _Phase.IDLE
 
     @property
     def awaits_request(self) -> bool:
@@ -169,6 +177,7 @@ class HttpConnection(asyncio.Protocol):
     def authenticate(self, request: web.Request) -> None:
         """Pass on the body, up to the application's limit."""
         self.is_authenticated = True
+        self.is_prompt = True
         if request.body_exists:
             self._allow_body(request, request.client_max_size)
 
@@ -225,10 +234,9 @@ class HttpConnection(asyncio.Protocol):
         if self._transport is None or self._on_close is None:
             return
         while self._held and self._passed_bytes < self._allowed_bytes and self._resuming is None:
-            is_prompt = bool(self.caller) or self.has_credit
             if self._passed_bytes > SLICE_BYTES and self._has_tiny_chunks():
                 self._resuming = self._loop.create_task(self._resume_tiny_chunks())
-            elif (is_prompt and len(self._held) <= SLICE_BYTES) or self._budget.has_time():
+            elif (self.is_prompt and len(self._held) <= SLICE_BYTES) or self._budget.has_time():
                 self._pass_slice()
             else:
                 self._resuming = self._loop.create_task(self._resume())

@@ -228,7 +228,8 @@ class HttpListener:
         self._kept_max = int(descriptors_max * self._limits.kept_share)
         anonymous_max = max(8, int(descriptors_max * self._limits.anonymous_share))
         if len(self._anonymous) >= min(ANONYMOUS_MAX, anonymous_max):
-            self._choose_displaced().abort("too many connections")
+            displaced = self._choose_displaced()
+            displaced.abort("" if displaced.is_idle else "too many connections")
         connection = HttpConnection(
             accepted,
             address,
@@ -239,7 +240,7 @@ class HttpListener:
         )
         if self._credit:
             self._credit -= 1
-            connection.has_credit = True
+            connection.is_prompt = True
         self._connections[connection.http] = connection
         self._anonymous[connection] = None
         self._openings.spawn(connection.open(self._tls))
@@ -296,10 +297,12 @@ class HttpListener:
         if connection is None:
             raise ConnectionResetError
         connection.begin(request)
+        if not self._limits.kept_share:
+            connection.close_after_response()
         try:
-            if not connection.caller and not connection.has_credit:
+            if not connection.is_prompt:
                 await self._budget.wait()
-            connection.has_credit = False
+            connection.is_prompt = False
             return await handler(request)
         except (web.HTTPException, ConnectionError):
             raise
@@ -431,6 +434,12 @@ def queued(request: web.Request, timeout_s: float) -> AbstractAsyncContextManage
     It raises TimeoutError after `timeout_s`, or earlier if the port needs the room. The handler must then refuse.
     """
     return request.app[_LISTENER]._queue(request, timeout_s)
+
+
+def is_admitted(request: web.Request) -> bool:
+    """Return whether `admit_caller` has accepted a request."""
+    connection = request.app[_LISTENER]._connections.get(request.protocol)
+    return connection is not None and connection.is_authenticated
 
 
 async def hold_refusal(request: web.Request, hold_s: float) -> None:

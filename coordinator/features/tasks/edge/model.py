@@ -14,6 +14,10 @@ PROXY_KEY_PREFIX = "edge-"
 """Begins an Idempotency-Key that a proxy has added, so that a gateway can tell it from a client's own."""
 BUSY_HEADER = "X-Too-Busy"
 """Marks a TooBusy response, so that a proxy can tell it from those for a quota or a full queue."""
+ANONYMOUS_HEADER = "X-Anonymous"
+"""Marks the response to a request that has not authenticated, so that a proxy can limit those."""
+INSTANCE_HEADER = "X-Instance-Id"
+"""Names the gateway. Only its answers to malformed requests lack it, and they lack `ANONYMOUS_HEADER` too."""
 WATCHED_HEADER = "X-Watched-Since"
 """Asks a gateway for heartbeats until it responds. The value is when the proxy had the whole request, in Unix ms."""
 SILENCE_S_MAX = 4.0
@@ -47,6 +51,8 @@ class Edge:
     """The CA that signed the gateways' certificates."""
     server_name: str = ""
     """The DNS name that the proxy verifies in every gateway's certificate."""
+    trusted_proxies: tuple[str, ...] = ()
+    """The networks of the load balancers or CDNs in front, in CIDR notation."""
 
     @property
     def backends_use_tls(self) -> bool:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
+from typing import TypedDict, Unpack
 
 import click
 
@@ -27,6 +29,13 @@ POLL_S = 1.0
 NO_GATEWAYS = "no gateway is available; start a worker with --app"
 
 
+class _ProxyOptions(TypedDict):
+    listen: str
+    certificate: str | None
+    ca_file: str | None
+    trusted_proxies: tuple[str, ...]
+
+
 def _parse_listen(context: click.Context, parameter: click.Parameter, value: str) -> str:
     match = re.fullmatch(r"(?:([\w.-]*|\[[0-9a-fA-F:]+\]):)?(\d{1,5})", value, re.ASCII)
     if match is None or not 1 <= int(match[2]) <= 65_535:
@@ -34,8 +43,24 @@ def _parse_listen(context: click.Context, parameter: click.Parameter, value: str
     return f"{match[1] or '0.0.0.0'}:{match[2]}"
 
 
+def _parse_networks(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
+    try:
+        return tuple(str(ipaddress.ip_network(value)) for value in values)
+    except ValueError as error:
+        raise click.BadParameter(f"{error}; use an address, or a network such as 10.0.0.0/24") from None
+
+
 def _proxy_options(command: Callable[..., None]) -> Callable[..., None]:
     for option in (
+        click.option(
+            "--trusted-proxy",
+            "trusted_proxies",
+            metavar="NETWORK",
+            multiple=True,
+            callback=_parse_networks,
+            help="A load balancer or CDN in front of HAProxy, which then limits the address in X-Forwarded-For. "
+            "May be repeated.",
+        ),
         click.option("--ca-file", metavar="FILE", help="Path of the cluster's CA on the proxy, for gateway_tls."),
         click.option("--certificate", metavar="FILE", help="Serve HTTPS with this PEM certificate chain and key."),
         click.option(
@@ -60,7 +85,7 @@ def lb() -> None:
 @lb.command()
 @_proxy_options
 @pass_session
-def render(session: Session, proxy: str, listen: str, certificate: str | None, ca_file: str | None) -> None:
+def render(session: Session, proxy: str, **options: Unpack[_ProxyOptions]) -> None:
     """Print a proxy configuration for the current instances.
 
     \b
@@ -68,7 +93,7 @@ def render(session: Session, proxy: str, listen: str, certificate: str | None, c
       clusterctl lb render nginx
       clusterctl lb render haproxy --listen 443 --certificate /etc/ssl/site.pem
     """
-    edge = _configure(session, listen, certificate, ca_file)
+    edge = _configure(session, proxy, options)
     catalog = _read_catalog(session)
     edge = replace(edge, backends=select_backends(catalog))
     text = RENDERERS[proxy](edge)
@@ -87,9 +112,7 @@ def render(session: Session, proxy: str, listen: str, certificate: str | None, c
 @click.option("--file", required=True, type=click.Path(dir_okay=False, path_type=Path), help="The file to overwrite.")
 @click.option("--reload", metavar="COMMAND", default="", help="Shell command to run after each change.")
 @pass_session
-def watch(
-    session: Session, proxy: str, listen: str, certificate: str | None, ca_file: str | None, file: Path, reload: str
-) -> None:
+def watch(session: Session, proxy: str, file: Path, reload: str, **options: Unpack[_ProxyOptions]) -> None:
     """Update a proxy configuration as instances join, drain or fail.
 
     Runs until Ctrl-C. A failed reload is retried. While the masters are unavailable, the file is left as it is.
@@ -99,7 +122,7 @@ def watch(
       clusterctl lb watch nginx --file /etc/nginx/conf.d/agents.conf --reload "nginx -s reload"
       clusterctl lb watch traefik --file agents.yml
     """
-    edge, config_file = _configure(session, listen, certificate, ca_file), ConfigFile(file, reload)
+    edge, config_file = _configure(session, proxy, options), ConfigFile(file, reload)
     last_warning = ""
     with suppress(KeyboardInterrupt):
         while True:
@@ -123,12 +146,15 @@ def watch(
             time.sleep(POLL_S)
 
 
-def _configure(session: Session, listen: str, certificate: str | None, ca_file: str | None) -> Edge:
-    edge = Edge(listen=listen, certificate=_proxy_path(certificate) if certificate else "")
+def _configure(session: Session, proxy: str, options: _ProxyOptions) -> Edge:
+    if options["trusted_proxies"] and proxy != "haproxy":
+        raise click.UsageError(f"{proxy} has no limits for each address; leave out --trusted-proxy")
+    certificate = _proxy_path(options["certificate"]) if options["certificate"] else ""
+    edge = Edge(listen=options["listen"], certificate=certificate, trusted_proxies=options["trusted_proxies"])
     if (credentials := session.credentials()) is None:
         return edge
     server_name = role_dns_name(credentials.identity.cluster, Role.INSTANCE)
-    return replace(edge, ca_file=_proxy_path(ca_file or credentials.files.ca), server_name=server_name)
+    return replace(edge, ca_file=_proxy_path(options["ca_file"] or credentials.files.ca), server_name=server_name)
 
 
 def _proxy_path(path: str | Path) -> str:

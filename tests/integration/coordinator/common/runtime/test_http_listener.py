@@ -97,6 +97,8 @@ class Port(AsyncExitStack):
             self.waiting += 1
             await hold_refusal(request, 10 * WAIT_S)
             return web.Response(status=429, text="no bytes.")
+        if request.path == "/ignore":
+            return web.Response(status=401, text="no bytes.")
         if request.path == "/large":
             return web.Response(body=bytes(LARGE_BYTES))
         if request.path == "/stream":
@@ -179,16 +181,37 @@ async def test_sizes_are_limited_and_nothing_is_decompressed(port: Port) -> None
     assert (await port.ask(request(body=body, header="Content-Encoding: gzip"))).endswith(b"\n%d bytes." % len(body))
 
 
-async def test_only_authenticated_callers_keep_their_connection(port: Port) -> None:
-    """Pipelined requests are answered in order, however they are split, up to the first anonymous one."""
-    data = request(caller="ann", body=b"\r\n\r\n") + request(caller="bob") + request(body=b"a")
+async def test_callers_share_a_connection_with_anonymous_ones(port: Port) -> None:
+    """Pipelined requests are answered in order, however they are split. A proxy then needs no new connection."""
+    data = request(caller="ann", body=b"\r\n\r\n") + request(body=b"ab") + request()
+    data += request(caller="bob", body=b"a", header="Connection: close")
     for size in (1, 3, len(data)):
         stream = await port.send()
         for start in range(0, len(data), size):
             stream[1].write(data[start : start + size])
             await asyncio.sleep(0)
         responses = (await closed(stream)).split(b"HTTP/1.1 ")[1:]
-        assert [each[-8:] for each in responses] == [b"4 bytes.", b"0 bytes.", b"1 bytes."]
+        assert [each[-8:] for each in responses] == [b"4 bytes.", b"2 bytes.", b"0 bytes.", b"1 bytes."]
+
+
+async def test_an_anonymous_request_inherits_nothing_from_the_one_before(port: Port) -> None:
+    """Its large body is not read, and so nothing in that body can be taken for a request."""
+    hidden = request("/wait", "mallory")
+    body = bytes(http_connection.ANONYMOUS_BODY_BYTES_MAX + 1) + hidden
+    stream = await port.send(request(caller="ann") + request("/ignore", body=body))
+    _, refusal = (await closed(stream)).split(b"HTTP/1.1 ")[1:]
+    assert b"Connection: close" in refusal
+    assert port.waiting == 0
+
+
+async def test_idle_anonymous_connections_give_way_without_an_audit_record(port: Port) -> None:
+    """Every browser that has loaded a page leaves some behind."""
+    streams = []
+    for _ in range(CONNECTIONS_MAX):
+        streams.append(await port.send(request()))
+        await next_response(streams[-1])
+    assert await closed(streams[0]) == b""
+    assert not port.refusals
 
 
 @pytest.mark.parametrize("data", [b"", request("/wait"), request(caller="mallory")], ids=["idle", "served", "kept"])

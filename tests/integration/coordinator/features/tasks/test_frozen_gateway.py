@@ -20,7 +20,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from coordinator.features.tasks.edge.model import SILENCE_S_MAX, WATCHED_HEADER, Backend, Edge
+from coordinator.features.tasks.edge.model import INSTANCE_HEADER, SILENCE_S_MAX, WATCHED_HEADER, Backend, Edge
 from coordinator.features.tasks.edge.render import RELAY_BACKLOG_MAX, REPEATED_BODY_BYTES_MAX, render_haproxy
 from coordinator.local.ports import free_ports
 from tests.support.app_cluster import app_cluster
@@ -400,14 +400,16 @@ async def test_callers_that_take_every_connection_are_served(chats: Chats, tmp_p
     """No connection is then left for a relay."""
     connections_max = 2 * RELAY_BACKLOG_MAX
     gateways = {"w1": gateway_address(chats.cluster, "w1")}
-    request = b"GET /v1/tasks/unknown HTTP/1.1\r\nHost: proxy\r\nConnection: close\r\n\r\n"
+    authorization = f"Authorization: Bearer {chats.service_token}"
+    request = f"GET /v1/threads/main?user=ann HTTP/1.1\r\nHost: a\r\n{authorization}\r\nConnection: close\r\n\r\n"
 
     async def ask(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer):
-            writer.write(request)
-            assert (await reader.read()).startswith(b"HTTP/1.1 401")
+            writer.write(request.encode())
+            assert INSTANCE_HEADER.lower().encode() in await reader.read()
 
     async with haproxy_before(tmp_path, gateways, connections_max=connections_max) as site:
+        await ask(*await asyncio.open_connection("127.0.0.1", site.port))  # HAProxy queues unknown tokens.
         connections = [await asyncio.open_connection("127.0.0.1", site.port) for _ in range(connections_max + 50)]
         await asyncio.gather(*starmap(ask, connections))
 

@@ -1,8 +1,8 @@
 """Real proxies absorb what would cost an overloaded gateway CPU time, and never make its overload an outage."""
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -11,11 +11,15 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from coordinator.features.tasks.edge.model import Backend
+from coordinator.common.config.addresses import split_address
+from coordinator.features.tasks.edge.model import ANONYMOUS_HEADER, INSTANCE_HEADER, Backend
+from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
+from tests.support.forking import run_clusterctl
+from tests.support.gateway import gateway_address, gateway_cluster
 from tests.support.servers.programs import require_program
 from tests.support.waiting import WAIT_S, eventually
-from tools.dev.debian_package import HAPROXY, NGINX
+from tools.dev.debian_package import HAPROXY, NGINX, Package
 from tools.dev.proxies import TRAEFIK, Proxy
 
 pytestmark = [
@@ -218,3 +222,74 @@ async def test_haproxy_holds_only_a_request_that_is_repeated_too_soon(tmp_path: 
             assert other.is_from_gateway
             assert answer.status == 204
             assert stop.status < 300
+
+
+class CountingTap:
+    """Passes connections on to a gateway, and counts those that carry a token."""
+
+    def __init__(self, address: str) -> None:
+        self._address = address
+        self.connections: set[asyncio.StreamReader] = set()
+
+    async def pass_on(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        gateway_reader, gateway_writer = await asyncio.open_connection(*split_address(self._address))
+        await asyncio.gather(self._copy(reader, gateway_writer), self._copy(gateway_reader, writer))
+
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(ConnectionError):
+            while data := await reader.read(1 << 16):
+                if b"Bearer junk" in data:
+                    self.connections.add(reader)
+                writer.write(data)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with gateway_cluster(tmp_path_factory.mktemp("cluster"), {}) as running:
+        yield running
+
+
+@pytest.mark.parametrize("package", [HAPROXY, NGINX], ids=lambda package: package.program)
+async def test_an_invalid_token_costs_a_gateway_no_connection(
+    cluster: LocalCluster, package: Package, tmp_path: Path
+) -> None:
+    """With gateway_tls, each would be a handshake."""
+    proxy = Proxy(require_program(package), tmp_path / "cluster.toml")
+    tap = CountingTap(gateway_address(cluster, "w1"))
+    server = await asyncio.start_server(tap.pass_on, "127.0.0.1")
+    backend = Backend("w1", f"127.0.0.1:{server.sockets[0].getsockname()[1]}", weight=1)
+    async with server, aiohttp.ClientSession(headers={"Authorization": "Bearer junk"}) as http:
+        with proxy.running_for([backend]):
+            await wait_until_serving(proxy)
+            for _ in range(100):
+                async with http.post(f"http://{proxy.address}/v1/tasks/chat", json={"message": "hi"}) as response:
+                    assert response.status == 401
+    assert len(tap.connections) <= 10  # HAProxy has a pool for each of its threads.
+
+
+async def test_a_gateway_marks_exactly_the_responses_that_haproxy_limits(cluster: LocalCluster) -> None:
+    """A valid token counts only on a route that checks it."""
+    valid = cluster.client().tokens.create("web", allow_no_user=True)
+    async with aiohttp.ClientSession(f"http://{gateway_address(cluster, 'w1')}") as http:
+        for token, path, is_anonymous in [
+            (valid, "/v1/models", False),
+            ("junk", "/v1/models", True),
+            (valid, "/v1/tasks/unknown", False),
+            (valid, "/health", True),
+            (valid, "/chat", True),
+            (valid, "/nowhere", True),
+        ]:
+            async with http.get(path, headers={"Authorization": f"Bearer {token}"}) as response:
+                assert INSTANCE_HEADER in response.headers
+                assert (ANONYMOUS_HEADER in response.headers) == is_anonymous, path
+
+
+def test_the_option_for_a_load_balancer_in_front(cluster: LocalCluster) -> None:
+    def render(*arguments: str) -> str:
+        done = run_clusterctl("--config", cluster.config_path, "lb", "render", *arguments)
+        return done.stdout + done.stderr
+
+    config = render("haproxy", "--trusted-proxy", "10.0.0.0/24", "--trusted-proxy", "2001:db8::1")
+    assert "acl is_trusted_proxy src 10.0.0.0/24 2001:db8::1/128\n" in config
+    assert "use an address, or a network" in render("haproxy", "--trusted-proxy", "cdn.example")
+    assert "leave out --trusted-proxy" in render("nginx", "--trusted-proxy", "10.0.0.0/24")
