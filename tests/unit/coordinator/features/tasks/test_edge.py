@@ -8,7 +8,7 @@ import pytest
 from coordinator.api.v1.catalog_pb2 import AppInstance, Catalog
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.tasks.edge.model import Backend, Edge, select_backends
-from coordinator.features.tasks.edge.render import render_arr, render_haproxy, render_nginx
+from coordinator.features.tasks.edge.render import find_old_relays, render_arr, render_haproxy, render_nginx
 
 
 def select(**instances: dict[str, Any]) -> tuple[Backend, ...]:
@@ -88,3 +88,12 @@ def test_the_workers_of_one_port_are_one_backend() -> None:
         Backend("a", "a:8080", 10),
         Backend("b", "b:8080", 5),
     )
+
+
+def test_haproxy_takes_over_the_relays_of_0_1_0_once() -> None:
+    """The old process needs them after the reload. The new one sends nothing there, and so passes none on."""
+    relay = "abns@agents-0123456789abcdef-1"
+    old = f"backend agent_watched\n    server a {relay} weight 5 track agent_backend/a\n"
+    new = render_haproxy(Edge(select(a={}), old_relays=find_old_relays(old)))
+    assert f"    bind {relay}\n" in new
+    assert find_old_relays(new) == ()
