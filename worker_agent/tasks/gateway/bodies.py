@@ -7,6 +7,7 @@ times their size in memory, unless they are all ASCII.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -20,6 +21,8 @@ _TOO_MUCH_TEXT = f"the request has over {WIDE_TEXT_CHARS_MAX} bytes of text that
 _ERRORS_MAX = 1_000
 _WINDOW_BYTES = 64 << 10
 """How much is counted at a time. Counting makes several copies."""
+_WIDE_ESCAPE = re.compile(rb"\\u(?!00[0-7]|0{0,2}$)")
+"""Some encoders also escape ASCII, such as the + and = of base64. A window may end within such an escape."""
 
 
 class FileSource(NamedTuple):
@@ -97,7 +100,7 @@ def _count_wide_bytes(text: bytes | bytearray) -> int:
 
 
 def _is_wide(piece: bytes) -> bool:
-    return not piece.isascii() or b"\\u" in piece
+    return not piece.isascii() or _WIDE_ESCAPE.search(piece) is not None
 
 
 def first_error(error: ValidationError, depth: int) -> tuple[str, str]:

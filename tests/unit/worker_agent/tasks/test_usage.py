@@ -200,6 +200,11 @@ def test_punctuation_in_strings_is_no_value(window_bytes: int, monkeypatch: pyte
     assert count_values(json.dumps(texts).encode()) == len(texts)
 
 
+def test_a_large_file_may_have_escaped_ascii() -> None:
+    """The default encoder of .NET escapes each + of base64. These escapes meet every place at the end of a window."""
+    check_parsable(b'["' + b"a\\u002B" * (WIDE_TEXT_CHARS_MAX // 6) + b'"]', 1)
+
+
 @pytest.mark.parametrize("is_escaped", [False, True])
 def test_only_text_that_is_all_ascii_may_be_very_long(is_escaped: bool) -> None:
     """An emoji beside a large file is fine, and does not widen the file when the two are encoded again."""
