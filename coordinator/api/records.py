@@ -2530,6 +2530,10 @@ class TaskInfo(Record, proto="task.TaskInfo"):
     """The position of its message in that thread."""
     trace_context: Mapping[str, str] = field(default_factory=dict)
     """From the submission."""
+    waiting_summary: str = ""
+    """`waiting_reason` without causes, advice and other users' work. A user's token gets only this."""
+    waiting_cause: str = ""
+    """The cause that `waiting_reason` names, if the task is paused or waits for a provider."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -6,8 +6,9 @@ from dataclasses import dataclass
 
 from coordinator.common.model.clock import WallMs
 
-ON_HOLD = "the cluster is on hold after a restore; `clusterctl resume` ends the hold"
+ON_HOLD = "the cluster is on hold after a restore"
 """Why something does not run while `ClusterSettings.is_on_hold`."""
+ON_HOLD_ADVICE = "`clusterctl resume` ends the hold"
 
 
 @dataclass(frozen=True, slots=True)

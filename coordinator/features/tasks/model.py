@@ -7,12 +7,15 @@ import json
 import re
 import secrets
 from collections.abc import Callable, Iterable, Iterator
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias, TypeVar
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound, UnknownTask
 from coordinator.common.model.keys import JOURNAL_PREFIX, SYSTEM_PREFIX, key_hash
 from coordinator.features.tasks.notices import EXPIRED_TEXT, FAILED_TEXT, QUOTA_TOO_SMALL, QUOTA_TOO_SMALL_TEXT
+
+if TYPE_CHECKING:
+    from coordinator.api import records
 
 T = TypeVar("T")
 Priority: TypeAlias = catalog_pb2.TaskPriority.ValueType
@@ -52,9 +55,6 @@ NO_INSTANCE_ADVICE = (
 
 It names both causes, because a dispatcher cannot tell a worker whose app failed to load from a missing worker.
 """
-CAUSE = "; cause: "
-"""Precedes the cause in the waiting reason of a task that is paused or in an outage. User tokens do not see the
-cause."""
 TAKEN_MAX = 32
 """The most queued messages that a running task can take over in one commit."""
 INTERRUPTIONS_MAX = 5
@@ -127,6 +127,12 @@ def parse_on_busy(name: str) -> catalog_pb2.OnBusy.ValueType:
 def state_name(state: task_pb2.TaskState.ValueType) -> str:
     """Return a state's display name, such as "waiting"."""
     return task_pb2.TaskState.Name(state).removeprefix("TASK_STATE_").lower()
+
+
+def has_waiting_cause(task: records.TaskInfo) -> bool:
+    """Return whether a task waits for a cause that its followers are told of without asking."""
+    is_from_0_1_0 = not task.waiting_summary  # That release sends only the sentence.
+    return "; cause: " in task.waiting_reason if is_from_0_1_0 else bool(task.waiting_cause)
 
 
 def user_error(task: task_pb2.Task | task_pb2.TaskInfo) -> tuple[str, str]:

@@ -54,9 +54,19 @@ def parse_notices(texts: Mapping[NoticeKind, str]) -> TaskNotices:
 
 def notice_text(catalog: Catalog, task_name: str, kind: NoticeKind) -> str:
     """Return a task's custom notice of this kind, or else the default text."""
+    return _custom_text(catalog, task_name, kind) or DEFAULTS[kind]
+
+
+def channel_notice_text(catalog: Catalog, task_name: str, kind: NoticeKind) -> str:
+    """Return a notice for a channel, whose user has no button with which to stop a turn."""
+    default = f"{DEFAULTS[kind]} {STOP_ADVICE}" if kind == "provider" else DEFAULTS[kind]
+    return _custom_text(catalog, task_name, kind) or default
+
+
+def _custom_text(catalog: Catalog, task_name: str, kind: NoticeKind) -> str:
     definition = catalog.tasks.get(task_name)
-    own_text: str = getattr(definition.notices, kind) if definition else ""
-    return own_text[:TEXT_CHARS_MAX] or DEFAULTS[kind]
+    text: str = getattr(definition.notices, kind) if definition else ""
+    return text[:TEXT_CHARS_MAX]
 
 
 def over_budget_text(catalog: Catalog, task_name: str, renews_unix_ms: int) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Collection
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
-from coordinator.common.model.cluster import ON_HOLD
+from coordinator.common.model.cluster import ON_HOLD, ON_HOLD_ADVICE
 from coordinator.features.tasks.settings import PoolSettings
 from worker_agent.tasks.dispatcher import usage
 from worker_agent.tasks.dispatcher.context import PoolContext
@@ -21,6 +21,7 @@ from worker_agent.tasks.dispatcher.instances import Claim
 from worker_agent.tasks.dispatcher.obstacles import Obstacles
 from worker_agent.tasks.dispatcher.queues import Lane
 from worker_agent.tasks.dispatcher.routing import Routing
+from worker_agent.tasks.dispatcher.wait_reason import WaitReason
 
 BACKGROUND_BURST_S = 0.1
 """The burst size of the background rate limit, in seconds of that rate. It keeps late timers from lowering the rate."""
@@ -58,17 +59,18 @@ class SlotLimits:
         self.background_at_s = -math.inf
         """When the next background task may start."""
 
-    def hold_reason(self, entry: QueueEntry) -> str:
-        """Return why a ready task may not take a free slot, or ""."""
+    def hold_reason(self, entry: QueueEntry) -> WaitReason | None:
+        """Return why a ready task may not take a free slot, or None."""
         if self._hold.is_on:
-            return ON_HOLD
+            return WaitReason.of(ON_HOLD, detail=ON_HOLD_ADVICE)
         if entry.is_in_outage and self._has_enough_retries():
-            return "half of the slots are already trying a provider again"
+            return WaitReason.of("half of the slots are already trying a provider again")
         if entry.next_stage and self._pipelines.is_backed_up(entry):
-            return "back pressure: the buffer of the next stage is full"
+            return WaitReason.of("back pressure: the buffer of the next stage is full")
         if entry.priority == BACKGROUND and self.background_at_s > self._clock.monotonic():
-            return f"the background queue is limited to {self._settings.background_per_s:g} tasks per second"
-        return ""
+            rate = self._settings.background_per_s
+            return WaitReason.of(f"the background queue is limited to {rate:g} tasks per second")
+        return None
 
     def is_rate_limited(self, lane: Lane, now_s: float) -> bool:
         """Return whether a lane waits for a provider or a rate limit, so that more instances would not help."""

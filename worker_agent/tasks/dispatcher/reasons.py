@@ -1,7 +1,4 @@
-"""Explain why a ready task has not started. Pure.
-
-Invariant: the part of a reason before its first "; " names no user and gives no advice. Alerts show only that part.
-"""
+"""Explain why a ready task has not started. Pure."""
 
 from __future__ import annotations
 
@@ -10,38 +7,42 @@ from coordinator.features.tasks.model import NO_INSTANCE_ADVICE
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.dispatcher.pool import Pool
 from worker_agent.tasks.dispatcher.routing import unfit_reason
+from worker_agent.tasks.dispatcher.wait_reason import WaitReason
 
 INSTANCES_SHOWN_MAX = 5
 
 
-def why_not_started(pool: Pool, entry: QueueEntry) -> str:
+def why_not_started(pool: Pool, entry: QueueEntry) -> WaitReason:
     """Return the first thing that keeps a ready task from a slot."""
     reason = pool.limits.hold_reason(entry) or _why_no_instance(pool, entry)
     if reason:
         return reason
     if not pool.admission.may_start(entry):
-        return f"pool {pool.name} is starting tasks as fast as its workers can"
+        return WaitReason.of(f"pool {pool.name} is starting tasks as fast as its workers can")
     if pool.limits.is_additional(entry) and pool.has_only_kept_slots(entry):
-        return "the remaining slots are kept for users who have nothing running"
+        return WaitReason.of("the remaining slots are kept for users who have nothing running")
     if entry.priority != P0 and pool.settings.reserved_slots and pool.routing.usable_for(entry).count_free_slots():
-        return "the remaining slots are reserved for P0"
+        return WaitReason.of("the remaining slots are reserved for P0")
     others = sum(lane.size for lane in pool.ready.lanes.values() if lane.priority <= entry.priority) - 1
-    return f"no free slot in pool {pool.name}; other tasks queued at this priority or higher on its worker: {others}"
+    queued = f"other tasks queued at this priority or higher on its worker: {others}"
+    return WaitReason.of(f"no free slot in pool {pool.name}", detail=queued)
 
 
-def _why_no_instance(pool: Pool, entry: QueueEntry) -> str:
-    """Return why no instance can take a task even with a free slot, or ""."""
+def _why_no_instance(pool: Pool, entry: QueueEntry) -> WaitReason | None:
+    """Return why no instance can take a task even with a free slot, or None."""
     if pool.routing.usable_for(entry).offers:
-        return ""
+        return None
     candidates = [offer for offer in pool.routing.offers.values() if entry.name in offer.names]
     if entry.instance_id:
         candidates = [offer for offer in candidates if offer.instance.id == entry.instance_id]
         if not candidates:
-            return f"its resident runs on {entry.instance_id}, which does not offer {entry.name} in pool {pool.name}"
+            return WaitReason.of(
+                f"its resident runs on {entry.instance_id}, which does not offer {entry.name} in pool {pool.name}"
+            )
     if not candidates:
-        return f"no instance in pool {pool.name} offers {entry.name}; {NO_INSTANCE_ADVICE}"
+        return WaitReason.of(f"no instance in pool {pool.name} offers {entry.name}", detail=NO_INSTANCE_ADVICE)
     reasons = []
     for offer in candidates:
         reason = pool.routing.excluded_reason(offer) or unfit_reason(offer, entry) or "without the current release"
         reasons.append(f"{offer.instance.id}: {reason}")
-    return "no instance can take it: " + "; ".join(reasons[:INSTANCES_SHOWN_MAX])
+    return WaitReason.of(f"no instance can take it: {reasons[0]}", detail="; ".join(reasons[1:INSTANCES_SHOWN_MAX]))

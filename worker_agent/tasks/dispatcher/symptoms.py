@@ -21,6 +21,7 @@ from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.dispatcher.instances import Claim
 from worker_agent.tasks.dispatcher.obstacles import Obstacles
 from worker_agent.tasks.dispatcher.queues import Lane
+from worker_agent.tasks.dispatcher.wait_reason import WaitReason
 
 FAILURES_MIN = 5
 """The number of recent failures from which a handler counts towards "handler_error_rate".
@@ -198,7 +199,7 @@ class SymptomMeter:
                 sample.notes["summary_failures"] = self._last_failures[name]
 
     def report_waits(
-        self, sample: Sample, lanes: list[Lane], *, explain: Callable[[QueueEntry], str], now_ms: int
+        self, sample: Sample, lanes: list[Lane], *, explain: Callable[[QueueEntry], WaitReason], now_ms: int
     ) -> None:
         """Set "overdue_time" and "stalled_time" in a pool's sample, each in milliseconds and for the worst lane.
 
@@ -217,7 +218,7 @@ class SymptomMeter:
             for metric, time_ms in times_ms.items():
                 if time_ms > sample.values[metric]:
                     sample.values[metric] = time_ms
-                    reason = _without_advice(explain(lane.oldest))
+                    reason = explain(lane.oldest).summary  # An alert has its own advice.
                     sample.notes[metric] = f"task {lane.name} ({CLASSES[lane.priority].name}) waits: {reason}"
         self._last_starts = last_starts
 
@@ -254,11 +255,6 @@ def report_obstacles(sample: Sample, obstacles: Obstacles, *, slots_in_outage: i
         sample.notes["tasks_paused"] = (
             f"task {oldest.name}: {pause.cause}, in version {pause.version}, task {oldest.id}"
         )
-
-
-def _without_advice(reason: str) -> str:
-    """Cut a reason at its first semicolon, because an alert has its own advice."""
-    return reason.partition("; ")[0]
 
 
 def _describe_failure(result: AttemptResult | None) -> str:

@@ -17,7 +17,7 @@ from worker_agent.common.protocol.requests import ResidentState
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.obstacles import ended_attempts
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.reading.reasons import SUSPENDED_REASON
+from worker_agent.tasks.owner.reading.reasons import SUSPENDED
 from worker_agent.tasks.owner.residents import has_command, is_nearly_full
 from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.rows import RESIDENT
@@ -120,7 +120,7 @@ def _describe(owner: Owner, tenant: Tenant, *, name: str, row: ResidentRow) -> R
             info.reason = "it runs an operator's command"
     elif tenant.is_suspended:
         info.state = "held"
-        info.reason = SUSPENDED_REASON
+        info.reason = SUSPENDED.text
     else:
         info.state = "backing off" if row.failures else "asleep"
     if row.HasField("size"):
@@ -134,7 +134,7 @@ def _add_task(info: ResidentInfo, owner: Owner, entry: LiveTask) -> None:
     """Fill in a resident's state, instance, memory and usage from its unfinished task."""
     task = owner.table.row_of(entry).task
     last_ended = ended_attempts(task)[-1]
-    info.reason = owner.reasons.waiting_reason(task)
+    info.reason = owner.reasons.describe(task)
     if entry.attempt:
         report = entry.attempt.report.resident
         is_started = report.state in _REPORTED_STATES
@@ -193,4 +193,4 @@ def _check_can_start(owner: Owner, tenant: Tenant, name: str) -> None:
     if tenant.generation.is_erasing or tenant.get(RESIDENT + name) is None:
         raise Refused(RefusalReason.NOT_FOUND, f"{subject} has never run; see `clusterctl residents list`")
     if tenant.is_suspended:
-        raise Refused(RefusalReason.PRECONDITION, f"{subject} cannot run: {SUSPENDED_REASON}")
+        raise Refused(RefusalReason.PRECONDITION, f"{subject} cannot run: {SUSPENDED.text}")

@@ -7,19 +7,11 @@ until it is added to `for_list` and `for_user`.
 
 from __future__ import annotations
 
-import re
-
 from coordinator.api.v1.task_pb2 import Task, TaskInfo
 from coordinator.features.tasks import model
 
 WAITS_LISTED = 5
 """The most awaited signals, and the most awaited children, per task in a listing, which must fit into one message."""
-_FOR_OPERATORS = re.compile(r"(?s); (?!the next attempt).*|(?<=it awaits the result) of task .*")
-"""Matches the part of a waiting reason that is hidden from end users.
-
-That is the id of an awaited task, or the text after "; ", which is a cause, advice, or about other users. The time of
-the next attempt is not hidden.
-"""
 
 
 def publish(task: Task) -> TaskInfo:
@@ -40,6 +32,8 @@ def publish(task: Task) -> TaskInfo:
         attempts_max=task.attempts_max,
         cancel_requested=task.cancel_requested,
         waiting_reason=task.waiting_reason,
+        waiting_summary=task.waiting_summary,
+        waiting_cause=task.waiting_cause,
         questions=task.questions,
         signals=task.signals,
         last_signal_id=task.last_signal_id,
@@ -109,6 +103,8 @@ def for_list(task: TaskInfo) -> TaskInfo:
         attempts_max=task.attempts_max,
         cancel_requested=task.cancel_requested,
         waiting_reason=task.waiting_reason,
+        waiting_summary=task.waiting_summary,
+        waiting_cause=task.waiting_cause,
         is_paused=task.is_paused,
         outage_unix_ms=task.outage_unix_ms,
         sequence=task.sequence,
@@ -171,6 +167,8 @@ def for_user(task: TaskInfo) -> TaskInfo:
         result=task.result,
         finish_reason=task.finish_reason,
         error_code=task.error_code,
+        waiting_reason=task.waiting_summary,
+        waiting_summary=task.waiting_summary,
         questions=task.questions,
         sequence=task.sequence,
         submitted_unix_ms=task.submitted_unix_ms,
@@ -186,8 +184,6 @@ def for_user(task: TaskInfo) -> TaskInfo:
     )
     if task.error:
         shown.error_code, shown.error = model.user_error(task)
-    if task.waiting_reason:
-        shown.waiting_reason = _FOR_OPERATORS.sub("", task.waiting_reason)
     if task.trace_context:
         shown.trace_context.update(task.trace_context)
     for attempt in task.attempts:

@@ -33,7 +33,7 @@ from itertools import pairwise
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import WallMs
-from coordinator.common.model.cluster import ON_HOLD
+from coordinator.common.model.cluster import ON_HOLD, ON_HOLD_ADVICE
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.core.machine.draft import Draft
 from coordinator.features.cron.launches.retries import should_retry_loss
@@ -105,7 +105,7 @@ def commit_launch(draft: Draft, command: command_pb2.CommitLaunch) -> None:
         if command.check_overlap:
             reason = _check_overlap(draft, job)
         if draft.settings.is_on_hold:
-            raise Refused(RefusalReason.PRECONDITION, f"job {job.id} is not launched: {ON_HOLD}")
+            raise Refused(RefusalReason.PRECONDITION, f"job {job.id} is not launched: {ON_HOLD}; {ON_HOLD_ADVICE}")
         scheduled_at_ms = command.scheduled_at_unix_ms or draft.time_ms
         # Scheduled times are whole seconds. Avoid those so that manual and scheduled launch keys never collide.
         while scheduled_at_ms % 1_000 == 0 or (job.id, WallMs(scheduled_at_ms)) in LAUNCHES.of(draft):

@@ -27,7 +27,7 @@ from coordinator.features.tasks.cli.options import (
 )
 from coordinator.features.tasks.client import TaskHandle, TaskOptions, TasksClient
 from coordinator.features.tasks.history import Overview, Retraction
-from coordinator.features.tasks.model import CAUSE, FINAL_STATES, ON_BUSY, STATES, state_name
+from coordinator.features.tasks.model import FINAL_STATES, ON_BUSY, STATES, has_waiting_cause, state_name
 from coordinator.features.tasks.router import check_complete, task_result
 from coordinator.features.tasks.waits import parse_value
 
@@ -160,8 +160,9 @@ def _show_result(session: Session, handle: TaskHandle, timeout_s: float, follow:
 
 def _explain_wait(handle: TaskHandle) -> None:
     with suppress(CoordinatorError):
-        if (reason := handle.get(load=False).waiting_reason) and CAUSE not in reason:  # Causes are shown elsewhere.
-            echo(f"task {handle.id} is waiting: {reason}", err=True)
+        task = handle.get(load=False)
+        if task.waiting_reason and not has_waiting_cause(task):  # Causes are shown elsewhere.
+            echo(f"task {handle.id} is waiting: {task.waiting_reason}", err=True)
 
 
 @tasks.command("list")

@@ -60,7 +60,7 @@ class Expiry:
         self._dispatcher.pool(entry.pool).meter.on_expired(entry, task)
         if not error:
             limit = "deadline" if task.has_deadline else "time to live"
-            error = f"the {limit} passed while it was waiting: {self._reasons.waiting_reason(task)}"
+            error = f"the {limit} passed while it was waiting: {self._reasons.describe(task)}"
         lifecycle.finish(row, lifecycle.EXPIRED, self._dispatcher.clock.wall_ms(), error=error)
         self._placement.place(tenant, row)
         tenant.cut()

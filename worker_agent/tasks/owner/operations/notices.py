@@ -9,9 +9,9 @@ Invariant: a turn gets at most one such message, because `TurnRow.has_notice` is
 from __future__ import annotations
 
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.features.tasks.notices import DEFAULTS, STOP_ADVICE
+from coordinator.features.tasks.notices import channel_notice_text
 from worker_agent.tasks.owner.context import OwnerContext
-from worker_agent.tasks.owner.reading.reasons import Obstacle, Reasons
+from worker_agent.tasks.owner.reading.reasons import Reasons
 from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.tenant import Tenant
@@ -74,16 +74,15 @@ class ChannelNotices:
         if is_queued and any(each.has_notice for each in found.head.turns):  # The user has been told already.
             return
         obstacle = self._reasons.obstacle(row.task)
+        kind = obstacle.kind if obstacle else None
         # A paused turn has no obstacle while its retry is queued.
-        if obstacle is None and row.task.pauses and not (entry and entry.attempt):
-            obstacle = Obstacle("paused", reason="")
+        if kind is None and row.task.pauses and not (entry and entry.attempt):
+            kind = "paused"
         delivery_task = self._context.delivery_tasks.get(row.task.thread)
-        if obstacle is None or delivery_task is None:
+        if kind is None or delivery_task is None:
             return
         found.turn.has_notice = True
         self._transcripts.save(self._transcripts.begin(tenant, found.head))
-        notice = self._reasons.notice(row.task, obstacle)
-        if notice == DEFAULTS["provider"]:
-            notice = f"{notice} {STOP_ADVICE}"
+        notice = channel_notice_text(self._context.catalog, row.task.name, kind)
         arguments = {"position": 0, "event_id": task_id, "notice": notice}
         self._transcripts.deliver(tenant, delivery_task, arguments)

@@ -67,7 +67,11 @@ class Queries:
         task.CopyFrom(row.task)
         if task.state in model.FINAL_STATES:
             return task
-        task.waiting_reason = self._reasons.waiting_reason(task)
+        reason = self._reasons.waiting_reason(task)
+        if reason:
+            task.waiting_reason = reason.text
+            task.waiting_summary = reason.summary
+            task.waiting_cause = reason.cause
         entry = self._table.entries.get(task.id)
         if entry:
             task.pool = entry.pool

@@ -14,11 +14,11 @@ from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import Task, WakeCondition
 from coordinator.features.tasks import differences
-from coordinator.features.tasks.model import CAUSE
 from coordinator.features.tasks.notices import NoticeKind, notice_text
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.obstacles import cause_of
 from worker_agent.tasks.dispatcher.reasons import why_not_started
+from worker_agent.tasks.dispatcher.wait_reason import WaitReason
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.residents import Residents
@@ -29,9 +29,11 @@ from worker_agent.tasks.owner.store.tenants import Tenants
 CHILDREN_EXAMINED = 5
 RELATIVES_DEPTH_MAX = 3
 """How many levels of awaited descendants are searched for an outage or pause to report to a task's caller."""
-SUSPENDED_REASON = "its user is suspended; see `clusterctl users resume`"
+SUSPENDED = WaitReason.of("its user is suspended", detail="see `clusterctl users resume`")
 _AWAITS_PROVIDER = "it waits for a provider, and is retried for up to an hour"
-_AWAITS_CALLS = f"waits for its user's other model calls{CAUSE}they hold quota until they end, even after a stop"
+_AWAITS_CALLS = WaitReason.caused(
+    "waits for its user's other model calls", "they hold quota until they end, even after a stop"
+)
 
 
 class Obstacle(NamedTuple):
@@ -39,8 +41,7 @@ class Obstacle(NamedTuple):
 
     kind: NoticeKind
     """The category of the cause, which selects the notice that the task's user gets."""
-    reason: str
-    """The detailed explanation for operators, which becomes the task's `waiting_reason`."""
+    reason: WaitReason
 
 
 class Reasons:
@@ -57,7 +58,7 @@ class Reasons:
         """Return the outage, pause, suspension or quota wait that blocks a task or one that it waits for, or None."""
         tenant = self._tenants.find(task.user) if task.user else None
         if tenant and tenant.is_suspended:
-            return Obstacle("paused", SUSPENDED_REASON)
+            return Obstacle("paused", SUSPENDED)
         entry = self._table.entries.get(task.id)
         found = self._awaited_obstacle(task, entry, depth)
         if found or entry is None:
@@ -79,28 +80,28 @@ class Reasons:
             child = self._table.row(self._table.gate_of(task.id), child_id)  # Only the same user's.
             found = self.obstacle(child.task, depth + 1) if child else None
             if found:
-                return Obstacle(found.kind, f"it awaits task {child_id}: {found.reason}")
+                return Obstacle(found.kind, found.reason.after(f"it awaits task {child_id}: "))
         return None
 
     def _queued_obstacle(self, task: Task, entry: LiveTask, depth: int) -> Obstacle | None:
         head = entry.line.head if entry.line else entry
         cause = self._provider_fault(head) if head is not entry else ""
+        behind_head = f"task {head.id} of the same user must finish first, and "
         if cause:
-            reason = f"task {head.id} of the same user must finish first, and waits for a provider{CAUSE}{cause}"
-            return Obstacle("provider", reason)
+            return Obstacle("provider", WaitReason.caused("waits for a provider", cause).after(behind_head))
         if head.attempt and head.attempt.report.is_held_back:
-            return Obstacle("busy", f"task {head.id} of the same user must finish first, and {_AWAITS_CALLS}")
+            return Obstacle("busy", _AWAITS_CALLS.after(behind_head))
         if head is not entry and (head.has_wait or (head.attempt and head.attempt.awaited)):
             found = self._awaited_obstacle(self._table.row_of(head).task, head, depth)
             if found:
-                return Obstacle(found.kind, f"task {head.id} of the same user must finish first, and {found.reason}")
+                return Obstacle(found.kind, found.reason.after(behind_head))
         if task.outage_unix_ms:
             # If no instance could run the retry, the provider is not what the task waits for.
             lacks_instance = (
                 entry.phase is Phase.READY and not self._dispatcher.pool(entry.pool).routing.usable().offers
             )
             if not lacks_instance:
-                return Obstacle("provider", f"{_AWAITS_PROVIDER}{CAUSE}{cause_of(task)}")
+                return Obstacle("provider", WaitReason.caused(_AWAITS_PROVIDER, cause_of(task)))
         if task.pauses and entry.has_wait:
             return _pause(task)
         return None
@@ -111,8 +112,8 @@ class Reasons:
             return entry.attempt.report.provider_fault
         return cause_of(self._table.row_of(entry).task) if entry.is_in_outage else ""
 
-    def waiting_reason(self, task: Task) -> str:
-        """Explain why an unfinished task is not making progress, or return "" if it is."""
+    def waiting_reason(self, task: Task) -> WaitReason | None:
+        """Explain why an unfinished task is not making progress, or return None if it is."""
         obstacle = self.obstacle(task)
         if obstacle:
             return obstacle.reason
@@ -120,26 +121,32 @@ class Reasons:
         if entry and entry.attempt:
             return _running_reason(entry.attempt)
         if task.state == lifecycle.TAKEN:
-            return f"task {task.taker_id} has taken it into its turn"
+            return WaitReason.of(f"task {task.taker_id} has taken it into its turn")
         if task.HasField("wait"):
             return _describe_wait(task.wait)
         if entry is None or entry.phase is Phase.DELAYED:
             return _describe_delay(task, self._dispatcher.clock.wall_ms())
         return self._due_reason(entry)
 
-    def _due_reason(self, entry: LiveTask) -> str:
+    def describe(self, task: Task) -> str:
+        """Return the whole text of a task's waiting reason, or ""."""
+        reason = self.waiting_reason(task)
+        return reason.text if reason else ""
+
+    def _due_reason(self, entry: LiveTask) -> WaitReason:
         if entry.phase is Phase.SERIAL and entry.line:
-            return f"task {entry.line.head.id} of the same user must finish first"
+            return WaitReason.of(f"task {entry.line.head.id} of the same user must finish first")
         resident = self._residents.find(entry.tenant, entry.resident) if entry.phase is Phase.WAKING else None
         if resident:
-            reason = self.waiting_reason(self._table.row_of(resident.entry).task) or "it is starting"
-            return f"it waits for resident {entry.resident}: {reason}"
+            reason = self.waiting_reason(self._table.row_of(resident.entry).task) or WaitReason.of("it is starting")
+            return reason.after(f"it waits for resident {entry.resident}: ")
         if entry.phase is Phase.STALLED:
-            return "its shard does not confirm writes; see `clusterctl status`"
+            return WaitReason.of("its shard does not confirm writes", detail="see `clusterctl status`")
         if entry.phase is Phase.THROTTLED:
             if entry.next_stage and self._dispatcher.pipelines.is_user_backed_up(entry):
-                return "back pressure: the next stage has a long line of this user's items"
-            return "throttled with the user's other tasks of this kind; see `clusterctl quota show USER`"
+                return WaitReason.of("back pressure: the next stage has a long line of this user's items")
+            advice = "see `clusterctl quota show USER`"
+            return WaitReason.of("throttled with the user's other tasks of this kind", detail=advice)
         return why_not_started(self._dispatcher.pool(entry.pool), entry)
 
 
@@ -151,45 +158,47 @@ def may_have_obstacle(attempt: OwnerAttempt) -> bool:
 def _reported_obstacle(attempt: OwnerAttempt) -> Obstacle | None:
     report = attempt.report
     if report.provider_fault:
-        return Obstacle("provider", f"{_AWAITS_PROVIDER}{CAUSE}{report.provider_fault}")
+        return Obstacle("provider", WaitReason.caused(_AWAITS_PROVIDER, report.provider_fault))
     if report.is_held_back:
-        return Obstacle("busy", f"it {_AWAITS_CALLS}")
+        return Obstacle("busy", _AWAITS_CALLS.after("it "))
     return None
 
 
 def _pause(task: Task) -> Obstacle:
     cause = differences.describe(task.difference)
-    return Obstacle("paused", f"it is paused until the app's code can replay it{CAUSE}{cause}")
+    return Obstacle("paused", WaitReason.caused("it is paused until the app's code can replay it", cause))
 
 
-def _running_reason(attempt: OwnerAttempt) -> str:
+def _running_reason(attempt: OwnerAttempt) -> WaitReason | None:
     # A resident's handler waits for as long as its program runs, which is its progress.
     if attempt.report.wait.until_unix_ms and not attempt.entry.is_resident:
         return _describe_wait(attempt.report.wait)
     if attempt.awaited:
         return _describe_wait(WakeCondition(children=attempt.awaited))
     if not attempt.instance.wake:
-        return f"instance {attempt.instance.id} is disconnected; its lease has not ended"
-    return ""
+        return WaitReason.of(f"instance {attempt.instance.id} is disconnected", detail="its lease has not ended")
+    return None
 
 
-def _describe_delay(task: Task, now_ms: int) -> str:
+def _describe_delay(task: Task, now_ms: int) -> WaitReason:
     delay_s = max(0, task.due_unix_ms - now_ms) / 1000
     due = f"the next attempt is due in {delay_s:.1f} s"
     is_over_quota = task.attempts and task.attempts[-1].is_over_quota
-    return f"throttled by a quota; {due}" if is_over_quota else due
+    return WaitReason.of(f"throttled by a quota; {due}" if is_over_quota else due)
 
 
-def _describe_wait(wait: WakeCondition) -> str:
+def _describe_wait(wait: WakeCondition) -> WaitReason:
     until = datetime.fromtimestamp(wait.until_unix_ms // 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
     parts = []
     if wait.signals:
         parts.append(f"it waits for signal {_list_some(map(repr, wait.signals), shown=5)} until {until}")
     elif wait.until_unix_ms:
         parts.append(f"it sleeps until {until}")
-    if wait.children:
-        parts.append(f"it awaits the result of task {_list_some(wait.children, shown=1)}")
-    return ", and ".join(parts)
+    if not wait.children:
+        return WaitReason.of(", and ".join(parts))
+    summary = ", and ".join([*parts, "it awaits the result"])
+    # The child may belong to another user, so only operators get its id.
+    return WaitReason(summary=summary, text=f"{summary} of task {_list_some(wait.children, shown=1)}")
 
 
 def _list_some(names: Iterable[str], *, shown: int) -> str:

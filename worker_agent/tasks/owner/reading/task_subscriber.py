@@ -145,9 +145,10 @@ class TaskSubscriber(Subscriber):
             source_id = self._cursor.source_id if self._cursor else ""
             self._subscribers.watch(self, {task.id, source_id or task.id})
         obstacle = self._reasons.obstacle(task)
-        if obstacle and obstacle.reason != self._told_obstacle:  # It vanishes during each retry, which is no news.
-            update.waiting_reason = obstacle.reason
-            self._told_obstacle = obstacle.reason
+        # It vanishes during each retry, which is no news.
+        if obstacle and obstacle.reason.text != self._told_obstacle:
+            update.waiting_reason = obstacle.reason.text
+            self._told_obstacle = obstacle.reason.text
             notice = self._reasons.notice(task, obstacle)
             if notice != self._told_notice:
                 update.notice = notice

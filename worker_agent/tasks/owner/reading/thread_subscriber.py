@@ -109,7 +109,7 @@ class ThreadSubscriber(Subscriber):
             told.add(notice)
             event = ThreadEvent(type="waiting", turn=turn.id, text=notice)
             if self._scope.user is None:  # A user must not see the app's exceptions.
-                event.waiting_reason = obstacle.reason
+                event.waiting_reason = obstacle.reason.text
             self._untold.append(event)
 
     def end_erased(self) -> None:

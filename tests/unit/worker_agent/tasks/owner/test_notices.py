@@ -17,7 +17,7 @@ from tests.support.drivers.owner import POOL, Attempt, Fleet
 from tests.unit.worker_agent.tasks.owner.test_retention import listed
 from worker_agent import App
 from worker_agent.tasks.owner import views
-from worker_agent.tasks.owner.reading.reasons import SUSPENDED_REASON
+from worker_agent.tasks.owner.reading.reasons import SUSPENDED
 from worker_agent.tasks.owner.store.indexes import Index, may_have_tasks
 
 OUTAGE_NOTICE = f"{DEFAULTS['provider']} To cancel, send /stop."
@@ -216,7 +216,12 @@ def test_a_channel_is_told_of_the_outage_of_a_task_ahead(
 
 
 def test_a_user_reads_no_advice_for_operators() -> None:
-    task = Task(waiting_reason=SUSPENDED_REASON, error="see `clusterctl quota set`", error_code="quota_exceeded")
+    task = Task(
+        waiting_reason=SUSPENDED.text,
+        waiting_summary=SUSPENDED.summary,
+        error="see `clusterctl quota set`",
+        error_code="quota_exceeded",
+    )
     assert "clusterctl" not in str(views.for_user(views.publish(task)))
 
 

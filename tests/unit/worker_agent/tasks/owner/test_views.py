@@ -31,6 +31,17 @@ def test_a_list_has_no_payloads_or_errors() -> None:
     assert not summary.attempts[0].error
 
 
+def test_a_user_gets_only_the_summary_of_a_wait_however_it_is_worded() -> None:
+    task = views.publish(STORED)
+    task.waiting_reason = "blocked by child-of-bob because of sk-secret"
+    task.waiting_summary = "blocked"
+    task.waiting_cause = "sk-secret"
+    shown = views.for_user(task)
+    assert shown.waiting_reason == "blocked"
+    assert b"child-of-bob" not in shown.SerializeToString()
+    assert b"sk-secret" not in shown.SerializeToString()
+
+
 def test_a_user_sees_no_exception_and_no_other_task() -> None:
     """An exception can quote a secret, and a child or a signal can belong to another user."""
     task = views.publish(STORED)
