@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from coordinator.api.v1.backup_pb2 import BackupDestination
-from coordinator.common.config.loader import find_daemon_config, load, read_text
+from coordinator.common.config.loader import MissingConfigFile, find_daemon_config, load, read_text
 from coordinator.common.config.scaling import ShardScalingSettings, describe_unknown_pool
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.output import join_lines
@@ -60,8 +60,10 @@ def check(session: Session, file: Path | None) -> int:
     source = str(file or "environment")
     try:
         found, problems = load(file), []
+    except MissingConfigFile as error:
+        found, problems = None, [error.problem]  # This command takes the file as an argument, and not with --config.
     except ConfigError as error:
-        found, problems = None, [problem.removesuffix("; name one with --config") for problem in error.problems]
+        found, problems = None, error.problems
     except OSError as error:
         found, problems = None, [f"{file}: {error.strerror or error}"]
     if found is not None:

@@ -9,6 +9,7 @@ import sysconfig
 import traceback
 from collections.abc import Callable
 from operator import attrgetter
+from typing import TypeGuard
 
 from coordinator.common.model.error_help import help_note
 from coordinator.common.model.errors import ConfigError
@@ -89,10 +90,26 @@ def load_app(target: str) -> App:
 
 def locate_error(error: BaseException) -> str:
     """Describe an exception with its innermost file and line, preferring the app's own code to installed packages."""
-    if isinstance(error, SyntaxError) and error.filename and not error.filename.startswith("<"):
-        return f"{error.filename}:{error.lineno}: {type(error).__name__}: {error.msg}"
+    if _has_own_place(error):
+        return f"{locate_error_type(error)}: {error.msg}"
+    return _place_of(error) + describe_error(error)
+
+
+def locate_error_type(error: BaseException) -> str:
+    """Return the place and type of an exception, without its message, which could contain a secret."""
+    return _place_of(error) + type(error).__name__
+
+
+def _place_of(error: BaseException) -> str:
+    if _has_own_place(error):
+        return f"{error.filename}:{error.lineno}: "
     frames = app_frames(traceback.extract_tb(error.__traceback__))
-    return "".join(f"{frame.filename}:{frame.lineno}: " for frame in frames[-1:]) + describe_error(error)
+    return f"{frames[-1].filename}:{frames[-1].lineno}: " if frames else ""
+
+
+def _has_own_place(error: BaseException) -> TypeGuard[SyntaxError]:
+    """Return whether an exception is a syntax error in a file, which no frame of its traceback shows."""
+    return isinstance(error, SyntaxError) and bool(error.filename) and not str(error.filename).startswith("<")
 
 
 def format_traceback(error: BaseException) -> str:

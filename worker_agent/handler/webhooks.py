@@ -9,8 +9,7 @@ from typing import assert_never
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, Unreachable
 from worker_agent.common.protocol.commands import AdmitCall, AnswerWebhook, RouteWebhook, VerifyWebhook, WebhookCommand
 from worker_agent.common.protocol.requests import Response
-from worker_agent.handler.loader import locate_error
-from worker_agent.handler.runner import describe_error
+from worker_agent.handler.loader import locate_error_type
 from worker_agent.sdk.app import App
 from worker_agent.webhooks import Outcome, Reply, WebhookRequest
 from worker_agent.webhooks.relay import RelayVerifier
@@ -40,5 +39,4 @@ async def serve_webhook(app: App, command: WebhookCommand) -> Response:
     except (Forbidden, InvalidRequest, Unreachable):
         raise
     except Exception as error:
-        place = locate_error(error).removesuffix(describe_error(error))
-        raise CoordinatorError(f"{place}{type(error).__name__}") from None
+        raise CoordinatorError(locate_error_type(error)) from None

@@ -32,7 +32,6 @@ from coordinator.common.runtime.lock import FILE_NAME as LOCK_NAME
 from coordinator.common.runtime.lock import DirectoryLocked, lock_file
 from coordinator.core.machine.backup import decode_backup, encode_backup
 from coordinator.core.machine.state import State
-from coordinator.core.raft.storage.files import ADVICE
 from coordinator.core.raft.storage.recovery import recover_state
 from coordinator.core.raft.storage.vote import VOTE_NAME
 
@@ -151,7 +150,7 @@ def back_up_directory(directory: Path, path: Path, recipients: Sequence[Recipien
             except UpgradeRequired:
                 raise UpgradeRequired(f"{directory} was written by another version; use its clusterctl") from None
             except CorruptData as error:
-                problem = str(error).removesuffix(f"; {ADVICE}").replace(str(copy), str(directory))
+                problem = error.problem.replace(str(copy), str(directory))
                 raise CorruptData(f"{problem}; use another master's disk or an earlier backup") from None
     except DirectoryLocked:
         raise Refused(

@@ -30,6 +30,14 @@ No key is in two batches, so their order does not matter.
 """
 
 
+class LoadInterrupted(CoordinatorError):
+    """A shard could not be loaded. The shards before it are complete."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(f"{problem}; resume with the same command")
+        self.problem = problem
+
+
 def load_user_state(
     client: ClusterClient, backup: BackupFile, report: Report = ignore_progress, *, shard_id: int | None = None
 ) -> tuple[int, int]:
@@ -37,7 +45,7 @@ def load_user_state(
 
     Raises:
         Refused: No shard is waiting for this backup.
-        CoordinatorError: The load was interrupted. Unfinished shards stay closed to clients.
+        LoadInterrupted: The load was interrupted. Unfinished shards stay closed to clients.
     """
     backup.require_user_state()
     restoring = [shard for shard in client.shards.list().shards if shard.restoring_from]
@@ -60,9 +68,7 @@ def load_user_state(
                     report(f"loading user state: shard {number} of {len(shards)}, {keys} keys")
                 _finish(client, shard)
             except CoordinatorError as error:
-                raise CoordinatorError(
-                    f"cannot load shard {shard.id} ({error}); resume with the same command"
-                ) from None
+                raise LoadInterrupted(f"cannot load shard {shard.id} ({error})") from None
     return len(shards), keys
 
 

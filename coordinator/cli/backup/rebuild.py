@@ -18,7 +18,7 @@ import psutil
 from coordinator.apps.deployments.environment import read_llm
 from coordinator.apps.deployments.machine import current_release, history_of
 from coordinator.cli.backup.file import BackupFile, Report
-from coordinator.cli.backup.load import load_user_state
+from coordinator.cli.backup.load import LoadInterrupted, load_user_state
 from coordinator.common.config.addresses import LOOPBACK
 from coordinator.common.config.loader import CONFIG_NAME, parse, render
 from coordinator.common.config.sdk import LlmSettings
@@ -156,4 +156,5 @@ def _load(backup: BackupFile, config: ClusterConfig, directory: Path, report: Re
             load_user_state(cluster.client(), backup, report)
         except CoordinatorError as error:
             cluster.raise_if_dead()
-            raise CoordinatorError(f"nothing was restored: {str(error).partition('; resume with')[0]}") from None
+            problem = error.problem if isinstance(error, LoadInterrupted) else error  # This load cannot be resumed.
+            raise CoordinatorError(f"nothing was restored: {problem}") from None

@@ -72,12 +72,20 @@ def load(path: pathlib.Path | None, environment: Mapping[str, str] = os.environ)
     return _resolve_paths(parse(text, str(path), environment=environment), path.parent.resolve())
 
 
+class MissingConfigFile(ConfigError):
+    """The configuration file does not exist."""
+
+    def __init__(self, path: pathlib.Path) -> None:
+        self.problem = f"{path}: there is no such file"
+        super().__init__([f"{self.problem}; name one with --config"])
+
+
 def read_text(path: pathlib.Path) -> str:
     """Return the text of a configuration file. Raises ConfigError."""
     try:
         content = path.read_bytes()
     except FileNotFoundError:
-        raise ConfigError([f"{path}: there is no such file; name one with --config"]) from None
+        raise MissingConfigFile(path) from None
     except OSError as error:
         raise ConfigError([f"{path}: cannot be read: {error.strerror}"]) from None
     try:

@@ -125,6 +125,11 @@ class UnknownTask(InvalidRequest):
 
     GRPC_STATUS = "NOT_FOUND"
 
+    def __init__(self, problem: str, advice: str = "") -> None:
+        super().__init__(f"{problem}; {advice}" if advice else problem)
+        self.problem = problem
+        """The message without its advice, which may name other tasks."""
+
 
 class InvalidArguments(InvalidRequest):
     """A task's arguments are not JSON or do not match the handler's signature."""
@@ -323,12 +328,16 @@ class IndefiniteError(CoordinatorError):
     """A change may or may not have been applied. Reads never end this way (common/rpc/outcomes.py)."""
 
     GRPC_STATUS = "UNKNOWN"
+    is_client_closed = False
+    """Whether this process has closed the client while the call was waiting for its answer."""
 
 
 class OutcomeUnknown(IndefiniteError):
     """The answer to an attempt was lost, as when the leader changes, or only a part of the change is done."""
 
     GRPC_STATUS = "UNKNOWN"
+    is_client_closed = False
+    """Whether this process has closed the client while the call was waiting for its answer."""
 
 
 class TimedOut(IndefiniteError):
@@ -373,3 +382,8 @@ class CorruptData(CoordinatorError):
     """Data on disk is corrupt. The message gives the file, the position and the remedy."""
 
     GRPC_STATUS = "DATA_LOSS"
+
+    def __init__(self, problem: str, advice: str = "") -> None:
+        super().__init__(f"{problem}; {advice}" if advice else problem)
+        self.problem = problem
+        """The message without its advice, for a caller who has a better remedy."""

@@ -27,7 +27,6 @@ from coordinator.common.model.errors import (
 )
 
 ERROR_METADATA = "coordinator-error-bin"
-CLOSED = "the client was closed before the response arrived"
 
 _BY_NAME: dict[str, type[CoordinatorError]] = {
     kind.__name__: kind
@@ -80,6 +79,13 @@ _OUT_OF_RANGE = "Value out of range: "
 _REASON_BY_STATUS = {status: reason for reason, status in Refused.STATUS_BY_REASON.items()}
 
 
+def client_closed() -> IndefiniteError:
+    """Return the error of a call whose client was closed while it waited."""
+    error = IndefiniteError("the client was closed before the response arrived")
+    error.is_client_closed = True
+    return error
+
+
 @contextmanager
 def translate_rpc_errors(address: str) -> Iterator[None]:
     """Convert gRPC errors from a call to `address` to CoordinatorError.
@@ -94,7 +100,7 @@ def translate_rpc_errors(address: str) -> Iterator[None]:
         task = asyncio.current_task()
         if task is None or task.cancelling():
             raise
-        raise IndefiniteError(CLOSED) from None
+        raise client_closed() from None
 
 
 def error_of(failure: grpc.aio.AioRpcError, address: str) -> CoordinatorError:

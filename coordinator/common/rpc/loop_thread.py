@@ -12,8 +12,7 @@ from concurrent.futures import CancelledError, Future
 from contextlib import closing
 from typing import Any, TypeVar
 
-from coordinator.common.model.errors import IndefiniteError
-from coordinator.common.rpc.errors import CLOSED
+from coordinator.common.rpc.errors import client_closed
 from coordinator.common.rpc.forks import check_not_forked, is_forked
 from coordinator.common.runtime.background import BackgroundTasks
 
@@ -99,7 +98,7 @@ class LoopThread:
                     if loop.is_closed():  # The call was submitted after the loop's last iteration.
                         raise CancelledError from None
         except CancelledError:
-            raise IndefiniteError(CLOSED) from None
+            raise client_closed() from None
         except BaseException:  # Usually Ctrl-C. The call must not continue in the background.
             # The interrupt may land between submission and assigning `future`. The task starts one iteration later, so
             # cancel it then.

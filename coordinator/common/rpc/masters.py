@@ -23,7 +23,6 @@ from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc
 from coordinator.common.model.errors import (
     CoordinatorError,
     Expired,
-    IndefiniteError,
     InvalidRequest,
     NoLeader,
     NotLeader,
@@ -35,7 +34,7 @@ from coordinator.common.model.errors import (
 from coordinator.common.rpc.call_batcher import CallBatcher
 from coordinator.common.rpc.channels import FAILED_IDLE_S, channel_options, release_closed_channels
 from coordinator.common.rpc.digests import LeaderDigests
-from coordinator.common.rpc.errors import CLOSED, translate_rpc_errors
+from coordinator.common.rpc.errors import client_closed, translate_rpc_errors
 from coordinator.common.rpc.forks import check_not_forked
 from coordinator.common.rpc.outcomes import CallOutcome
 from coordinator.common.rpc.retry import WAIT_S_FIRST, WAIT_S_MAX, RetryBudget, can_wait, may_retry
@@ -198,7 +197,7 @@ class Masters:
                     if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
                         raise Unreachable(f"cannot connect to {address}")
                     if state is grpc.ChannelConnectivity.SHUTDOWN:
-                        raise IndefiniteError(CLOSED)
+                        raise client_closed()
                     await link.channel.wait_for_state_change(state)
         except TimeoutError:
             raise Unreachable(f"timed out connecting to {address}") from None

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from coordinator.api.v1.quota_pb2 import ApplyQuotaRequest, QuotaDecision, QuotaOperation, ReserveQuota, SettleQuota
 from coordinator.common.model import key_hash
 from coordinator.common.model.errors import CoordinatorError, IndefiniteError
-from coordinator.common.rpc.errors import CLOSED, error_of_detail
+from coordinator.common.rpc.errors import client_closed, error_of_detail
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLink
@@ -55,7 +55,7 @@ class LedgerRouter:
             self._sender.cancel()
             await asyncio.wait([self._sender])
         for queued in (*self._sending, *self._queue):
-            queued.resolve(IndefiniteError(CLOSED))
+            queued.resolve(client_closed())
 
     async def call(self, method: str, request: Any, timeout_s: float = 0) -> Any:
         """Call a QuotaService method on the ledger's worker."""
@@ -98,7 +98,7 @@ class LedgerRouter:
 
     def _enqueue(self, queued: _Queued) -> None:
         if self._is_closed:
-            queued.resolve(IndefiniteError(CLOSED))
+            queued.resolve(client_closed())
             return
         self._queue.append(queued)
         if self._sender is None or self._sender.done():

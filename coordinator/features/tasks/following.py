@@ -9,8 +9,8 @@ from contextlib import suppress
 from typing import Any
 
 from coordinator.api.v1.task_pb2 import FollowTasksRequest, TaskCredential, TaskSubscription, TaskUpdate
-from coordinator.common.model.errors import CoordinatorError, IndefiniteError, NotPrimary, Overloaded, Unreachable
-from coordinator.common.rpc.errors import CLOSED, error_of_detail, translate_rpc_errors
+from coordinator.common.model.errors import CoordinatorError, NotPrimary, Overloaded, Unreachable
+from coordinator.common.rpc.errors import client_closed, error_of_detail, translate_rpc_errors
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLink
 from coordinator.common.runtime.ticks import next_tick
@@ -119,7 +119,7 @@ class FollowStream:
 
     async def run(self) -> None:
         """Open the call, and send and receive until it ends. Then fail the remaining subscriptions."""
-        error: CoordinatorError = IndefiniteError(CLOSED)
+        error: CoordinatorError = client_closed()
         call, parts = None, list[asyncio.Task[None]]()
         self.link.streams += 1
         try:

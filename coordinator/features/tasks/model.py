@@ -272,7 +272,7 @@ def find_definition(catalog: catalog_pb2.Catalog, name: str) -> catalog_pb2.Task
     if name not in catalog.tasks:
         known = ", ".join(submittable_names(catalog)[:20])
         advice = f"known tasks: {known}" if known else "start a worker with --app"
-        raise UnknownTask(f"unknown task {name[:100]!r}; {advice}")
+        raise UnknownTask(f"unknown task {name[:100]!r}", advice)
     return catalog.tasks[name]
 
 

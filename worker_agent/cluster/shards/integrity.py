@@ -24,7 +24,7 @@ from typing import TypeVar
 from coordinator.api.v1 import session_pb2
 from coordinator.common.model import Monotonic
 from coordinator.common.model.errors import CorruptData
-from worker_agent.cluster.storage.files import ADVICE, CorruptIndex
+from worker_agent.cluster.storage.files import CorruptIndex
 from worker_agent.cluster.storage.interface import StoreFull
 from worker_agent.cluster.storage.queue import StoreQueue
 from worker_agent.cluster.storage.scan import SCRUB_BYTES, SCRUB_ROWS, is_past_rows
@@ -110,7 +110,7 @@ class StoreIntegrity:
         """Abandon the corrupt replica and return True. If no other is in sync, start a repair and return False."""
         self._scrub_stats.record_corrupt(self._shard_id)
         if self._is_last_copy():
-            message = str(error).removesuffix(f"; {ADVICE}")  # The advice assumes another copy.
+            message = error.problem  # The advice assumes another copy.
             if not self.corruption:
                 _log.error("shard %d: the last copy is corrupt and stays in service: %s", self._shard_id, message)
             self.corruption = message
@@ -239,7 +239,7 @@ class StoreIntegrity:
             except CorruptData as error:
                 if queue is self._queue():
                     self.report_corruption(error)
-                return str(error).removesuffix(f"; {ADVICE}")
+                return error.problem
             except OSError as error:
                 found, problem = None, str(error)
             if found is None:  # A failed write also drops the operations queued after it.

@@ -29,7 +29,7 @@ from coordinator.common.model.errors import (
     Unreachable,
     VersionConflict,
 )
-from coordinator.common.rpc.errors import CLOSED, translate_rpc_errors
+from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.rpc.workers import WorkerLink, WorkerLinks
 from worker_agent.cluster.state.interface import Elsewhere, HostedShard, NodeAddress, ShardHost
 
@@ -282,9 +282,9 @@ class Router:
             with translate_rpc_errors(link.address):
                 response = await link.ask(request, left_s, hint.shard_id, hint.epoch)
         except IndefiniteError as error:
-            if str(error) != CLOSED:
+            if not error.is_client_closed:
                 raise
-            # CLOSED would stop the client from retrying, but only this worker's link was closed.
+            # That error would stop the client from retrying, but only this worker's link was closed.
             raise OutcomeUnknown(f"{self._node_id} stopped before {link.address} answered") from None
         if not getattr(request, "stale", False):  # Any replica serves stale reads, so they need no redirect.
             response.answered_by = link.address

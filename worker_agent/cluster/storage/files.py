@@ -63,7 +63,7 @@ class StoreInUse(DefiniteError):
 
 def corruption_error(path: Path, problem: str) -> CorruptData:
     """Build the error for a corrupt store."""
-    return CorruptData(f"{path}: {problem}; {ADVICE}")
+    return CorruptData(f"{path}: {problem}", ADVICE)
 
 
 class CorruptIndex(CorruptData):

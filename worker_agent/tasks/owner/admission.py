@@ -166,7 +166,7 @@ def _new_row(
 def describe_refusal(refusal: CoordinatorError) -> str:
     """Return why a submission was refused, as its user may read it."""
     # The advice of UnknownTask names tasks that the user's token may not know of.
-    problem = str(refusal).partition(";")[0] if isinstance(refusal, UnknownTask) else refusal
+    problem = refusal.problem if isinstance(refusal, UnknownTask) else refusal
     return f"{type(refusal).__name__}: {problem}"
 
 

@@ -20,7 +20,6 @@ from grpc import aio
 from coordinator.api.v1 import state_pb2
 from coordinator.common.model.errors import (
     CoordinatorError,
-    IndefiniteError,
     InvalidRequest,
     OutcomeUnknown,
     Overloaded,
@@ -28,7 +27,7 @@ from coordinator.common.model.errors import (
     Unreachable,
 )
 from coordinator.common.rpc.channels import MESSAGE_BYTES_MAX
-from coordinator.common.rpc.errors import CLOSED, error_of
+from coordinator.common.rpc.errors import client_closed, error_of
 from coordinator.common.rpc.send_window import SendWindow
 from coordinator.common.rpc.state.types import Response, response_of
 
@@ -140,7 +139,7 @@ class _Stream:
             future.set_exception(error)
 
     async def close(self) -> None:
-        self._end(IndefiniteError(CLOSED))
+        self._end(client_closed())
         try:
             # Prefer a graceful close. gRPC reports a cancellation later, possibly after this loop has closed, which
             # prints a traceback on another loop in the process.
@@ -167,7 +166,7 @@ class _Stream:
         except asyncio.CancelledError:
             # gRPC also raises this when either side cancels the RPC.
             if self.task.cancelling():
-                problem = IndefiniteError(CLOSED)
+                problem = client_closed()
                 raise
         finally:
             self._end(problem)

@@ -158,7 +158,8 @@ class Consensus:
         elif journal[0][1] != 1:
             raise CorruptData(
                 f"{journal.start_location}: the log begins at entry {journal[0][1]}, but no snapshot covers the "
-                f"earlier entries; {ADVICE}"
+                "earlier entries",
+                ADVICE,
             )
         last_term = journal[-1][2]
         # A term is persisted before any of its entries, so a lower stored term means that the vote is stale.

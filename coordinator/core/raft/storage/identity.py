@@ -59,7 +59,7 @@ class DiskIdentity:
             self.cluster_id, self.disk_id, self.is_voter = body["cluster_id"], body["disk_id"], body["is_voter"]
             self.masters, self.voter_from = body["masters"], body["voter_from"]
         except (ValueError, KeyError, TypeError, AttributeError):
-            raise CorruptData(f"{self._path}, offset 0: corrupt identity file; {ADVICE}") from None
+            raise CorruptData(f"{self._path}, offset 0: corrupt identity file", ADVICE) from None
 
     def set_cluster_id(self, cluster_id: str) -> None:
         """Record the cluster id, ignoring "". Raises CorruptData if a different id is already recorded."""
@@ -67,8 +67,8 @@ class DiskIdentity:
             return
         if self.cluster_id:
             raise CorruptData(
-                f"{self._path}: this directory belongs to cluster {self.cluster_id}, but its state to {cluster_id}; "
-                f"{ADVICE}"
+                f"{self._path}: this directory belongs to cluster {self.cluster_id}, but its state to {cluster_id}",
+                ADVICE,
             )
         self.cluster_id = cluster_id
         self._store()

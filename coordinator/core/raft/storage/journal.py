@@ -310,7 +310,7 @@ class RaftLog(JournalInterface):  # type: ignore[misc]
         for path in paths:
             self._load_segment(path, is_last=path is paths[-1])
         if not self._segments and self._vote.term and not has_snapshot(self._directory):
-            raise CorruptData(f"{self._directory}: the log is missing, but this master has already voted; {ADVICE}")
+            raise CorruptData(f"{self._directory}: the log is missing, but this master has already voted", ADVICE)
         end = self._entries[-1][1] if self._entries else 0
         if end < self._vote.log_end:
             segment = self._segments[-1] if self._segments else Segment(self._directory, 0)
@@ -390,7 +390,7 @@ class RaftLog(JournalInterface):  # type: ignore[misc]
         return end - offset
 
     def _raise_corrupt(self, path: Path, offset: int, problem: str) -> NoReturn:
-        raise CorruptData(f"{path}, offset {offset}: {problem}; {ADVICE}")
+        raise CorruptData(f"{path}, offset {offset}: {problem}", ADVICE)
 
     def _describe_range(self) -> str:
         return f"{self._entries[0][1]} to {self._entries[-1][1]}" if self._entries else "empty"

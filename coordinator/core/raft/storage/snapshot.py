@@ -84,7 +84,7 @@ def decode_file(data: bytes, name: str, decode: Callable[[bytes], State] = decod
     state = decode(data[offset:])
     if last[1] != before[1] + 1 or state.index > last[1]:
         found = f"entries {before[1]} and {last[1]} do not match state index {state.index}"
-        raise CorruptData(f"{name}, offset {_HEADER.size}: {found}; {ADVICE}")
+        raise CorruptData(f"{name}, offset {_HEADER.size}: {found}", ADVICE)
     return Snapshot(before, last, state)
 
 
@@ -94,7 +94,7 @@ def _read_entries(data: bytes, name: str) -> tuple[tuple[RaftEntry, RaftEntry], 
     offset = _HEADER.size
     for _ in range(2):
         if offset + _ENTRY_HEADER.size > len(data):
-            raise CorruptData(f"{name}, offset {offset}: truncated log entries; {ADVICE}")
+            raise CorruptData(f"{name}, offset {offset}: truncated log entries", ADVICE)
         index, term, length = _ENTRY_HEADER.unpack_from(data, offset)
         offset += _ENTRY_HEADER.size
         entries.append((data[offset : offset + length], index, term))
@@ -104,18 +104,18 @@ def _read_entries(data: bytes, name: str) -> tuple[tuple[RaftEntry, RaftEntry], 
 
 def _check(data: bytes, name: str) -> None:
     if len(data) < _HEADER.size:
-        raise CorruptData(f"{name}, offset 0: truncated header ({len(data)} bytes); {ADVICE}")
+        raise CorruptData(f"{name}, offset 0: truncated header ({len(data)} bytes)", ADVICE)
     magic, version, length, checksum = _HEADER.unpack_from(data)
     if magic != _MAGIC:
-        raise CorruptData(f"{name}, offset 0: not a snapshot file; {ADVICE}")
+        raise CorruptData(f"{name}, offset 0: not a snapshot file", ADVICE)
     if version != _VERSION:
         known = f"version {version}, this software reads {_VERSION}"
         raise CorruptData(f"{name}, offset 6: {known}; run the software that wrote it, or: {ADVICE}")
     if length != len(data) - _HEADER.size:
         found = len(data) - _HEADER.size
-        raise CorruptData(f"{name}, offset 8: body has {found} bytes, expected {length}; {ADVICE}")
+        raise CorruptData(f"{name}, offset 8: body has {found} bytes, expected {length}", ADVICE)
     if zlib.crc32(memoryview(data)[_HEADER.size :]) != checksum:
-        raise CorruptData(f"{name}, offset {_HEADER.size}: checksum mismatch; {ADVICE}")
+        raise CorruptData(f"{name}, offset {_HEADER.size}: checksum mismatch", ADVICE)
 
 
 def _is_intact(data: bytes) -> bool:
@@ -202,7 +202,7 @@ class SnapshotStore:
         data = self._previous_path.read_bytes()
         snapshot = decode_file(data, str(self._previous_path), self._decode)
         if not is_in_log(snapshot.before, snapshot.last):
-            reason = corruption or CorruptData(f"{self._path}, offset 0: missing; {ADVICE}")
+            reason = corruption or CorruptData(f"{self._path}, offset 0: missing", ADVICE)
             log.error("%s is valid, but the log does not continue from entry %d", self._previous_path, snapshot.index)
             raise reason
         if corruption is not None:
@@ -313,7 +313,7 @@ class SnapshotStore:
                 self._outgoing[node] = file
             data = file.read(CHUNK_BYTES)
         except (OSError, CorruptData) as error:
-            problem = str(error).removesuffix(f"; {ADVICE}")
+            problem = error.problem if isinstance(error, CorruptData) else str(error)
             log.error("cannot send a snapshot to %s: %s; writing a new one", node, problem)
             self.cancelTransmisstion(node)
             self._is_corrupt = True

@@ -24,7 +24,7 @@ def owner_of(directory: Path) -> str:
     try:
         return str(json.loads(path.read_bytes())["owner"])
     except (ValueError, KeyError, TypeError):
-        raise CorruptData(f"{path}, offset 0: corrupt vote file; {ADVICE}") from None
+        raise CorruptData(f"{path}, offset 0: corrupt vote file", ADVICE) from None
 
 
 class VoteFile:
@@ -40,7 +40,7 @@ class VoteFile:
             content = path.read_bytes()
         except FileNotFoundError:
             if any(path.parent.glob("journal-*.log")) or has_snapshot(path.parent):
-                raise CorruptData(f"{path}, offset 0: missing although a log or snapshot exists; {ADVICE}") from None
+                raise CorruptData(f"{path}, offset 0: missing although a log or snapshot exists", ADVICE) from None
             self.store(0, None, 0)
             return
         try:
@@ -49,9 +49,9 @@ class VoteFile:
             self.term, self.voted_for, stored_owner = body["term"], body["voted_for"], body["owner"]
             self.log_end = body["log_end"]
         except (ValueError, KeyError, TypeError, AttributeError):
-            raise CorruptData(f"{path}, offset 0: corrupt vote file; {ADVICE}") from None
+            raise CorruptData(f"{path}, offset 0: corrupt vote file", ADVICE) from None
         if checksum != self._checksum(body):
-            raise CorruptData(f"{path}, offset 0: checksum mismatch; {ADVICE}")
+            raise CorruptData(f"{path}, offset 0: checksum mismatch", ADVICE)
         if stored_owner != owner:
             raise CorruptData(
                 f"{path}: this directory belongs to {stored_owner}, not to {owner}; give each master its own"
