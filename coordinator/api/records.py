@@ -1676,6 +1676,8 @@ class ManagedPool(Record, proto="provisioning_types.ManagedPool"):
     """Why the provisioner cannot list or stop instances."""
     startup_ms: int = 0
     """Moving average of the time from an instance's start until it is ready; 0 before the first."""
+    failed_instance_id: str = ""
+    """The instance that `start_error` is about, if any. Empty below cluster version 2."""
 
 
 InstancePhase: TypeAlias = Literal["", "starting", "ready", "draining", "stopping"]
@@ -1686,6 +1688,14 @@ InstancePhase: TypeAlias = Literal["", "starting", "ready", "draining", "stoppin
 - `"ready"`: It takes tasks.
 - `"draining"`: It finishes its tasks and takes no more.
 - `"stopping"`: The provisioner is removing it.
+"""
+
+InstanceReason: TypeAlias = Literal["", "rolling", "scale_in"]
+"""The reasons for an instance's phase on which something depends.
+
+- `""`: Any other reason. Always this below cluster version 2.
+- `"rolling"`: A rolling update replaces it.
+- `"scale_in"`: Its pool has shrunk.
 """
 
 
@@ -1705,6 +1715,8 @@ class ManagedInstance(Record, proto="provisioning_types.ManagedInstance"):
     """Why it entered that phase, or is being replaced."""
     is_retiring: bool = False
     """It no longer counts towards the desired size, and never will again."""
+    reason_code: InstanceReason = ""
+    """What `reason` says, as a code."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1771,6 +1783,8 @@ class Move(Record, proto="types.Move"):
     """MERGE: the upper shard; 0 otherwise."""
     created_shard_ids: Sequence[int] = field(default_factory=list)
     """SPLIT and MERGE: the resulting shards, in key order."""
+    prepares_merge: bool = False
+    """The leader has started it so that the shard can be merged with its neighbour. Unset below cluster version 2."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2756,6 +2770,8 @@ class ErrorDetail(Record, proto="cluster.ErrorDetail"):
     """With Overloaded: how long to wait before a retry; 0 if the server gives no hint."""
     is_user_limit: bool = False
     """With QueueFull and QuotaExceeded: the limit is the user's own, and not one that users share."""
+    is_busy: bool = False
+    """With Refused: the request may succeed once other work has ended, such as an earlier launch of the job."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -149,6 +149,7 @@ class ErrorDetail(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
     IS_USER_LIMIT_FIELD_NUMBER: _builtins.int
+    IS_BUSY_FIELD_NUMBER: _builtins.int
     code: _builtins.str
     """Name of the error class, for example "NoLeader"."""
     message: _builtins.str
@@ -175,6 +176,8 @@ class ErrorDetail(_message.Message):
     """With Overloaded: how long to wait before a retry; 0 if the server gives no hint."""
     is_user_limit: _builtins.bool
     """With QueueFull and QuotaExceeded: the limit is the user's own, and not one that users share."""
+    is_busy: _builtins.bool
+    """With Refused: the request may succeed once other work has ended, such as an earlier launch of the job."""
     def __init__(
         self,
         *,
@@ -191,10 +194,11 @@ class ErrorDetail(_message.Message):
         status: _builtins.str = ...,
         retry_after_ms: _builtins.int = ...,
         is_user_limit: _builtins.bool = ...,
+        is_busy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "definite", b"definite", "found_version", b"found_version", "is_user_limit", b"is_user_limit", "key", b"key", "leader_address", b"leader_address", "leader_id", b"leader_id", "message", b"message", "primary_address", b"primary_address", "primary_id", b"primary_id", "retry_after_ms", b"retry_after_ms", "shard_id", b"shard_id", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "definite", b"definite", "found_version", b"found_version", "is_busy", b"is_busy", "is_user_limit", b"is_user_limit", "key", b"key", "leader_address", b"leader_address", "leader_id", b"leader_id", "message", b"message", "primary_address", b"primary_address", "primary_id", b"primary_id", "retry_after_ms", b"retry_after_ms", "shard_id", b"shard_id", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -700,19 +700,23 @@ class Refusal(_message.Message):
 
     CODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    IS_BUSY_FIELD_NUMBER: _builtins.int
     code: Global___RefusalCode.ValueType
     """Machine-readable reason."""
     message: _builtins.str
     """Human-readable, one-line reason."""
+    is_busy: _builtins.bool
+    """The command may succeed once other work has ended. Unset below cluster version 2."""
     def __init__(
         self,
         *,
         code: Global___RefusalCode.ValueType = ...,
         message: _builtins.str = ...,
+        is_busy: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "message", b"message"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "is_busy", b"is_busy", "message", b"message"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1251,6 +1255,7 @@ class StartMove(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     EXPECTED_EPOCH_FIELD_NUMBER: _builtins.int
+    PREPARES_MERGE_FIELD_NUMBER: _builtins.int
     shard_id: _builtins.int
     """The shard."""
     source: _builtins.str
@@ -1263,6 +1268,8 @@ class StartMove(_message.Message):
     """Human-readable reason."""
     expected_epoch: _builtins.int
     """Refused unless the shard is at this epoch."""
+    prepares_merge: _builtins.bool
+    """The leader starts it so that the shard can be merged with its neighbour. Ignored below cluster version 2."""
     def __init__(
         self,
         *,
@@ -1272,10 +1279,11 @@ class StartMove(_message.Message):
         kind: _types_pb2.MoveKind.ValueType = ...,
         reason: _builtins.str = ...,
         expected_epoch: _builtins.int = ...,
+        prepares_merge: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_epoch", b"expected_epoch", "kind", b"kind", "reason", b"reason", "shard_id", b"shard_id", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_epoch", b"expected_epoch", "kind", b"kind", "prepares_merge", b"prepares_merge", "reason", b"reason", "shard_id", b"shard_id", "source", b"source", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,21 +25,23 @@ _sym_db = _symbol_database.Default()
 from coordinator.api.v1 import enrolment_types_pb2 as coordinator_dot_api_dot_v1_dot_enrolment__types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+coordinator/api/v1/provisioning_types.proto\x12\x0e\x63oordinator.v1\x1a(coordinator/api/v1/enrolment_types.proto\"\x95\x01\n\x0fManagedInstance\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12,\n\x05phase\x18\x03 \x01(\x0e\x32\x1d.coordinator.v1.InstancePhase\x12\x15\n\rsince_unix_ms\x18\x04 \x01(\x03\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x13\n\x0bis_retiring\x18\x06 \x01(\x08\"\xb8\x01\n\x0bManagedPool\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\x0f\n\x07\x64\x65sired\x18\x03 \x01(\r\x12\x0b\n\x03\x61pp\x18\x04 \x01(\t\x12\x10\n\x08\x66\x61ilures\x18\x05 \x01(\r\x12\x15\n\rretry_unix_ms\x18\x06 \x01(\x03\x12\x13\n\x0bstart_error\x18\x07 \x01(\t\x12\x19\n\x11provisioner_error\x18\x08 \x01(\t\x12\x12\n\nstartup_ms\x18\t \x01(\r\"\xc3\x01\n\x0fUpdateInstances\x12)\n\x04pool\x18\x01 \x01(\x0b\x32\x1b.coordinator.v1.ManagedPool\x12\x32\n\tinstances\x18\x02 \x03(\x0b\x32\x1f.coordinator.v1.ManagedInstance\x12\x0f\n\x07\x65victed\x18\x03 \x03(\t\x12\x0f\n\x07\x64\x65leted\x18\x04 \x03(\t\x12/\n\x06tokens\x18\x05 \x03(\x0b\x32\x1f.coordinator.v1.CreateJoinToken\"-\n\x0fReplaceInstance\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t*\xa0\x01\n\rInstancePhase\x12\x1e\n\x1aINSTANCE_PHASE_UNSPECIFIED\x10\x00\x12\x1b\n\x17INSTANCE_PHASE_STARTING\x10\x01\x12\x18\n\x14INSTANCE_PHASE_READY\x10\x02\x12\x1b\n\x17INSTANCE_PHASE_DRAINING\x10\x03\x12\x1b\n\x17INSTANCE_PHASE_STOPPING\x10\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n+coordinator/api/v1/provisioning_types.proto\x12\x0e\x63oordinator.v1\x1a(coordinator/api/v1/enrolment_types.proto\"\xca\x01\n\x0fManagedInstance\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12,\n\x05phase\x18\x03 \x01(\x0e\x32\x1d.coordinator.v1.InstancePhase\x12\x15\n\rsince_unix_ms\x18\x04 \x01(\x03\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x13\n\x0bis_retiring\x18\x06 \x01(\x08\x12\x33\n\x0breason_code\x18\x07 \x01(\x0e\x32\x1e.coordinator.v1.InstanceReason\"\xd4\x01\n\x0bManagedPool\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\x0f\n\x07\x64\x65sired\x18\x03 \x01(\r\x12\x0b\n\x03\x61pp\x18\x04 \x01(\t\x12\x10\n\x08\x66\x61ilures\x18\x05 \x01(\r\x12\x15\n\rretry_unix_ms\x18\x06 \x01(\x03\x12\x13\n\x0bstart_error\x18\x07 \x01(\t\x12\x19\n\x11provisioner_error\x18\x08 \x01(\t\x12\x12\n\nstartup_ms\x18\t \x01(\r\x12\x1a\n\x12\x66\x61iled_instance_id\x18\n \x01(\t\"\xc3\x01\n\x0fUpdateInstances\x12)\n\x04pool\x18\x01 \x01(\x0b\x32\x1b.coordinator.v1.ManagedPool\x12\x32\n\tinstances\x18\x02 \x03(\x0b\x32\x1f.coordinator.v1.ManagedInstance\x12\x0f\n\x07\x65victed\x18\x03 \x03(\t\x12\x0f\n\x07\x64\x65leted\x18\x04 \x03(\t\x12/\n\x06tokens\x18\x05 \x03(\x0b\x32\x1f.coordinator.v1.CreateJoinToken\"A\n\x0fReplaceInstance\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x12\n\nis_rolling\x18\x03 \x01(\x08*\xa0\x01\n\rInstancePhase\x12\x1e\n\x1aINSTANCE_PHASE_UNSPECIFIED\x10\x00\x12\x1b\n\x17INSTANCE_PHASE_STARTING\x10\x01\x12\x18\n\x14INSTANCE_PHASE_READY\x10\x02\x12\x1b\n\x17INSTANCE_PHASE_DRAINING\x10\x03\x12\x1b\n\x17INSTANCE_PHASE_STOPPING\x10\x04*l\n\x0eInstanceReason\x12\x1f\n\x1bINSTANCE_REASON_UNSPECIFIED\x10\x00\x12\x1b\n\x17INSTANCE_REASON_ROLLING\x10\x01\x12\x1c\n\x18INSTANCE_REASON_SCALE_IN\x10\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.provisioning_types_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_INSTANCEPHASE']._serialized_start=690
-  _globals['_INSTANCEPHASE']._serialized_end=850
+  _globals['_INSTANCEPHASE']._serialized_start=791
+  _globals['_INSTANCEPHASE']._serialized_end=951
+  _globals['_INSTANCEREASON']._serialized_start=953
+  _globals['_INSTANCEREASON']._serialized_end=1061
   _globals['_MANAGEDINSTANCE']._serialized_start=106
-  _globals['_MANAGEDINSTANCE']._serialized_end=255
-  _globals['_MANAGEDPOOL']._serialized_start=258
-  _globals['_MANAGEDPOOL']._serialized_end=442
-  _globals['_UPDATEINSTANCES']._serialized_start=445
-  _globals['_UPDATEINSTANCES']._serialized_end=640
-  _globals['_REPLACEINSTANCE']._serialized_start=642
-  _globals['_REPLACEINSTANCE']._serialized_end=687
+  _globals['_MANAGEDINSTANCE']._serialized_end=308
+  _globals['_MANAGEDPOOL']._serialized_start=311
+  _globals['_MANAGEDPOOL']._serialized_end=523
+  _globals['_UPDATEINSTANCES']._serialized_start=526
+  _globals['_UPDATEINSTANCES']._serialized_end=721
+  _globals['_REPLACEINSTANCE']._serialized_start=723
+  _globals['_REPLACEINSTANCE']._serialized_end=788
 # @@protoc_insertion_point(module_scope)

@@ -52,6 +52,30 @@ INSTANCE_PHASE_STOPPING: InstancePhase.ValueType  # 4
 """The provisioner is removing it."""
 Global___InstancePhase: _TypeAlias = InstancePhase  # noqa: Y015
 
+class _InstanceReason:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _InstanceReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_InstanceReason.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    INSTANCE_REASON_UNSPECIFIED: _InstanceReason.ValueType  # 0
+    """Any other reason. Always this below cluster version 2."""
+    INSTANCE_REASON_ROLLING: _InstanceReason.ValueType  # 1
+    """A rolling update replaces it."""
+    INSTANCE_REASON_SCALE_IN: _InstanceReason.ValueType  # 2
+    """Its pool has shrunk."""
+
+class InstanceReason(_InstanceReason, metaclass=_InstanceReasonEnumTypeWrapper):
+    """The reasons for an instance's phase on which something depends."""
+
+INSTANCE_REASON_UNSPECIFIED: InstanceReason.ValueType  # 0
+"""Any other reason. Always this below cluster version 2."""
+INSTANCE_REASON_ROLLING: InstanceReason.ValueType  # 1
+"""A rolling update replaces it."""
+INSTANCE_REASON_SCALE_IN: InstanceReason.ValueType  # 2
+"""Its pool has shrunk."""
+Global___InstanceReason: _TypeAlias = InstanceReason  # noqa: Y015
+
 @_typing.final
 class ManagedInstance(_message.Message):
     """A stateless worker that a provisioner runs."""
@@ -64,6 +88,7 @@ class ManagedInstance(_message.Message):
     SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     IS_RETIRING_FIELD_NUMBER: _builtins.int
+    REASON_CODE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The worker id. It is never reused."""
     pool: _builtins.str
@@ -76,6 +101,8 @@ class ManagedInstance(_message.Message):
     """Why it entered that phase, or is being replaced."""
     is_retiring: _builtins.bool
     """It no longer counts towards the desired size, and never will again."""
+    reason_code: Global___InstanceReason.ValueType
+    """What `reason` says, as a code."""
     def __init__(
         self,
         *,
@@ -85,10 +112,11 @@ class ManagedInstance(_message.Message):
         since_unix_ms: _builtins.int = ...,
         reason: _builtins.str = ...,
         is_retiring: _builtins.bool = ...,
+        reason_code: Global___InstanceReason.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_retiring", b"is_retiring", "phase", b"phase", "pool", b"pool", "reason", b"reason", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_retiring", b"is_retiring", "phase", b"phase", "pool", b"pool", "reason", b"reason", "reason_code", b"reason_code", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -109,6 +137,7 @@ class ManagedPool(_message.Message):
     START_ERROR_FIELD_NUMBER: _builtins.int
     PROVISIONER_ERROR_FIELD_NUMBER: _builtins.int
     STARTUP_MS_FIELD_NUMBER: _builtins.int
+    FAILED_INSTANCE_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The pool."""
     revision: _builtins.int
@@ -127,6 +156,8 @@ class ManagedPool(_message.Message):
     """Why the provisioner cannot list or stop instances."""
     startup_ms: _builtins.int
     """Moving average of the time from an instance's start until it is ready; 0 before the first."""
+    failed_instance_id: _builtins.str
+    """The instance that `start_error` is about, if any. Empty below cluster version 2."""
     def __init__(
         self,
         *,
@@ -139,10 +170,11 @@ class ManagedPool(_message.Message):
         start_error: _builtins.str = ...,
         provisioner_error: _builtins.str = ...,
         startup_ms: _builtins.int = ...,
+        failed_instance_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "desired", b"desired", "failures", b"failures", "name", b"name", "provisioner_error", b"provisioner_error", "retry_unix_ms", b"retry_unix_ms", "revision", b"revision", "start_error", b"start_error", "startup_ms", b"startup_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "desired", b"desired", "failed_instance_id", b"failed_instance_id", "failures", b"failures", "name", b"name", "provisioner_error", b"provisioner_error", "retry_unix_ms", b"retry_unix_ms", "revision", b"revision", "start_error", b"start_error", "startup_ms", b"startup_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -204,19 +236,23 @@ class ReplaceInstance(_message.Message):
 
     ID_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    IS_ROLLING_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Its id."""
     reason: _builtins.str
     """For the event log."""
+    is_rolling: _builtins.bool
+    """It is a step of a rolling update. Ignored below cluster version 2."""
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         reason: _builtins.str = ...,
+        is_rolling: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "is_rolling", b"is_rolling", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -609,6 +609,7 @@ class Move(_message.Message):
     AT_FIELD_NUMBER: _builtins.int
     OTHER_SHARD_ID_FIELD_NUMBER: _builtins.int
     CREATED_SHARD_IDS_FIELD_NUMBER: _builtins.int
+    PREPARES_MERGE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Never reused."""
     shard_id: _builtins.int
@@ -635,6 +636,8 @@ class Move(_message.Message):
     """SPLIT: first key hash of the upper half."""
     other_shard_id: _builtins.int
     """MERGE: the upper shard; 0 otherwise."""
+    prepares_merge: _builtins.bool
+    """The leader has started it so that the shard can be merged with its neighbour. Unset below cluster version 2."""
     @_builtins.property
     def created_shard_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """SPLIT and MERGE: the resulting shards, in key order."""
@@ -656,10 +659,11 @@ class Move(_message.Message):
         at: _builtins.int = ...,
         other_shard_id: _builtins.int = ...,
         created_shard_ids: _abc.Iterable[_builtins.int] | None = ...,
+        prepares_merge: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "cause", b"cause", "created_shard_ids", b"created_shard_ids", "id", b"id", "kind", b"kind", "other_shard_id", b"other_shard_id", "outcome", b"outcome", "phase", b"phase", "phase_since_unix_ms", b"phase_since_unix_ms", "reason", b"reason", "shard_id", b"shard_id", "source", b"source", "started_unix_ms", b"started_unix_ms", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "cause", b"cause", "created_shard_ids", b"created_shard_ids", "id", b"id", "kind", b"kind", "other_shard_id", b"other_shard_id", "outcome", b"outcome", "phase", b"phase", "phase_since_unix_ms", b"phase_since_unix_ms", "prepares_merge", b"prepares_merge", "reason", b"reason", "shard_id", b"shard_id", "source", b"source", "started_unix_ms", b"started_unix_ms", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

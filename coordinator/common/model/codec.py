@@ -176,6 +176,7 @@ def move_to_proto(move: Move) -> types_pb2.Move:
         at=move.at,
         other_shard_id=move.other_shard_id,
         created_shard_ids=move.created_shard_ids,
+        prepares_merge=move.prepares_merge,
     )
 
 
@@ -196,6 +197,7 @@ def move_from_proto(message: types_pb2.Move) -> Move:
         at=message.at,
         other_shard_id=message.other_shard_id,
         created_shard_ids=tuple(message.created_shard_ids),
+        prepares_merge=message.prepares_merge,
     )
 
 

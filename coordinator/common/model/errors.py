@@ -92,9 +92,11 @@ class Refused(DefiniteError):
         RefusalReason.PRECONDITION: "FAILED_PRECONDITION",
     }
 
-    def __init__(self, reason: RefusalReason, message: str) -> None:
+    def __init__(self, reason: RefusalReason, message: str, *, is_busy: bool = False) -> None:
         super().__init__(message)
         self.reason = reason
+        self.is_busy = is_busy
+        """Whether the request may succeed once other work has ended, such as an earlier launch of the job."""
 
     @property
     def grpc_status(self) -> str:

@@ -19,6 +19,9 @@ from dataclasses import dataclass
 
 from coordinator.common.model.clock import UNSET_MS, WallMs
 
+MERGE_REASON_V1 = "preparing to merge with shard"
+"""Cluster version 1 marks a move that prepares a merge only by this opening of its reason. Do not reword it."""
+
 
 class MoveKind(enum.Enum):
     """Why a move was started, the most urgent first; the value is the number in types.proto."""
@@ -69,6 +72,14 @@ class Move:
     """MERGE: the upper shard."""
     created_shard_ids: tuple[int, ...] = ()
     """SPLIT and MERGE: the resulting shards, in key order."""
+    prepares_merge: bool = False
+    """Stored from cluster version 2 on. Read `serves_split_or_merge` instead."""
+
+    @property
+    def serves_split_or_merge(self) -> bool:
+        """Whether this is a split, a merge, or a move that brings two shards together for a merge."""
+        is_marked_by_version_1 = self.reason.startswith(MERGE_REASON_V1)
+        return self.kind.is_split_or_merge or self.prepares_merge or is_marked_by_version_1
 
     @property
     def shard_ids(self) -> tuple[int, ...]:

@@ -130,7 +130,7 @@ def error_of_detail(detail: cluster_pb2.ErrorDetail, status: str = "") -> Coordi
     if detail.code == "VersionConflict":
         return VersionConflict(detail.message, detail.key, detail.found_version)
     if detail.code == "Refused" and status in _REASON_BY_STATUS:
-        return Refused(_REASON_BY_STATUS[status], detail.message)
+        return Refused(_REASON_BY_STATUS[status], detail.message, is_busy=detail.is_busy)
     if detail.code == "ConfigError":
         return errors.ConfigError(detail.message.splitlines())
     kind = _BY_NAME.get(detail.code)

@@ -265,7 +265,8 @@ def _run(draft: Draft, command: command_pb2.Command) -> None:
 
 def _refusal(refusal: Refused) -> command_pb2.CommandResult:
     code = command_pb2.RefusalCode.ValueType(refusal.reason.value)
-    return command_pb2.CommandResult(refusal=command_pb2.Refusal(code=code, message=str(refusal)))
+    message = command_pb2.Refusal(code=code, message=str(refusal), is_busy=refusal.is_busy)
+    return command_pb2.CommandResult(refusal=message)
 
 
 def _cache_result(draft: Draft, request_id: str, result: command_pb2.CommandResult, fingerprint: bytes = b"") -> None:

@@ -185,7 +185,8 @@ class MasterContext:
             results = (await group.results)[start : start + len(commands)]
         for result in results:
             if result.HasField("refusal"):
-                raise Refused(RefusalReason(result.refusal.code), result.refusal.message)
+                refusal = result.refusal
+                raise Refused(RefusalReason(refusal.code), refusal.message, is_busy=refusal.is_busy)
         return [result.applied for result in results]
 
     @contextmanager

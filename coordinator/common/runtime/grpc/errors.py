@@ -27,6 +27,7 @@ from coordinator.common.model.errors import (
     Overloaded,
     QueueFull,
     QuotaExceeded,
+    Refused,
     VersionConflict,
 )
 from coordinator.common.runtime.grpc.handlers import Context, Continuation, HandlerCache, method_name
@@ -64,6 +65,8 @@ def encode_error(error: CoordinatorError) -> cluster_pb2.ErrorDetail:
             detail.shard_id = error.shard_id
         case Overloaded() | QuotaExceeded():
             detail.retry_after_ms = round(error.retry_after_s * 1_000)
+        case Refused():
+            detail.is_busy = error.is_busy
         case VersionConflict():
             detail.key = error.key
             detail.found_version = error.found_version

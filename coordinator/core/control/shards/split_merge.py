@@ -21,6 +21,7 @@ from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.api.v1.session_pb2 import ShardStats
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import Monotonic, MoveKind, MovePhase, Shard, WallMs
+from coordinator.common.model.move import MERGE_REASON_V1
 from coordinator.common.model.shard import SPLIT_BYTES
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, StatsReported, Tokens
@@ -45,7 +46,6 @@ CHECK_S_PER_CANDIDATE = 0.000_1
 
 It applies above `CANDIDATES_PER_EVENT_MAX` candidates, when sorting them all after every report would be too slow.
 """
-ALIGN_REASON = "preparing to merge with shard"
 SPLITS_MERGES_MAX = 1
 
 
@@ -146,8 +146,7 @@ class SplitMergeControl:
 
     def _on_move_changed(self, now: Monotonic, change: MoveChanged) -> None:
         move = change.after
-        was_ours = move.kind.is_split_or_merge or move.reason.startswith(ALIGN_REASON)
-        if was_ours and move.phase is MovePhase.ABORTED:
+        if move.serves_split_or_merge and move.phase is MovePhase.ABORTED:
             for shard_id in move.shard_ids:
                 failures = self._backoffs.get(shard_id, (now, 0))[1] + 1
                 delay_s = backoff_s(failures, BACKOFF_S, BACKOFF_S_MAX)
@@ -213,9 +212,7 @@ class SplitMergeControl:
 
     def _free_slots(self) -> int:
         """Return how many more splits and merges may start."""
-        running = sum(
-            move.kind.is_split_or_merge or move.reason.startswith(ALIGN_REASON) for move in self._state.moves.values()
-        )
+        running = sum(move.serves_split_or_merge for move in self._state.moves.values())
         return SPLITS_MERGES_MAX - running - len(self._proposals)
 
     def _may_start(self, now: Monotonic, shard: Shard) -> bool:
@@ -294,7 +291,8 @@ class SplitMergeControl:
             source=(beside_target or sources)[0],
             target=targets[0],
             kind=types_pb2.MoveKind.ValueType(MoveKind.BALANCE.value),
-            reason=f"{ALIGN_REASON} {lower.id}",
+            reason=f"{MERGE_REASON_V1} {lower.id}",
+            prepares_merge=True,
             expected_epoch=upper.epoch,
         )
         return command_pb2.Command(start_move=start)

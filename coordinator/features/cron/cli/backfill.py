@@ -85,6 +85,7 @@ def _trigger(cron: CronClient, job: str, time_ms: int) -> records.TriggerJobResp
         try:
             return cron.trigger(job, scheduled_at_unix_ms=time_ms)
         except Refused as error:
-            if error.reason is not RefusalReason.PRECONDITION or "(overlap = " not in str(error):
+            is_busy_in_version_1 = "(overlap = " in str(error)  # That cluster version has only the text.
+            if not error.is_busy and not is_busy_in_version_1:
                 raise
         time.sleep(POLL_S)

@@ -15,7 +15,7 @@ from coordinator.core.machine.feature import MachinePart, machine_parts
 from coordinator.core.machine.state import RowChanged, State
 from coordinator.core.machine.table import Table
 from coordinator.features.auth.enrolment.machine import add_token
-from coordinator.features.scaling.provisioning.model import Instance, Phase, Pool
+from coordinator.features.scaling.provisioning.model import Instance, Phase, Pool, Reason
 
 
 class ProvisioningChanged(RowChanged[Pool | Instance]):
@@ -42,6 +42,8 @@ def _update_instances(draft: Draft, command: UpdateInstances) -> None:
         raise Refused(RefusalReason.INVALID, f"every instance needs a phase and the pool {pool.name}")
     if pool.revision != get_pool(draft, pool.name).revision:
         raise Refused(RefusalReason.STALE, f"pool {pool.name} has changed since revision {pool.revision}")
+    if draft.cluster_version < 2:  # An older master would not store it.
+        pool = replace(pool, failed_instance_id="")
     MANAGED_POOLS.put(draft, replace(pool, revision=pool.revision + 1))
     for row in command.instances:
         _put_instance(draft, Instance.from_proto(row))
@@ -56,7 +58,7 @@ def _update_instances(draft: Draft, command: UpdateInstances) -> None:
 
 def _put_instance(draft: Draft, instance: Instance) -> None:
     before = MANAGED_INSTANCES.of(draft).get(instance.id)
-    MANAGED_INSTANCES.put(draft, instance)
+    _store_instance(draft, instance)
     if before is None or before.phase is not instance.phase:
         reason = instance.reason and f": {instance.reason}"
         draft.record("instance", instance.id, f"is {instance.phase.name.lower()}{reason}")
@@ -67,6 +69,12 @@ def _put_instance(draft: Draft, instance: Instance) -> None:
         nodes.drain_node(draft, DrainNode(node_id=node.id))
     elif before is not None and before.phase is Phase.DRAINING:
         nodes.undrain_node(draft, UndrainNode(node_id=node.id))
+
+
+def _store_instance(draft: Draft, instance: Instance) -> None:
+    if draft.cluster_version < 2:  # An older master would not store the code.
+        instance = replace(instance, reason_code=Reason.UNSPECIFIED)
+    MANAGED_INSTANCES.put(draft, instance)
 
 
 def _delete_instance(draft: Draft, instance_id: str) -> None:
@@ -89,7 +97,9 @@ def mark_for_replacement(draft: Draft, command: ReplaceInstance) -> None:
     if not instance.is_retiring:
         pool = get_pool(draft, instance.pool)
         MANAGED_POOLS.put(draft, replace(pool, revision=pool.revision + 1))
-        MANAGED_INSTANCES.put(draft, replace(instance, is_retiring=True, reason=f"replacement: {command.reason}"))
+        code = Reason.ROLLING if command.is_rolling else Reason.UNSPECIFIED
+        reason = f"replacement: {command.reason}"
+        _store_instance(draft, replace(instance, is_retiring=True, reason=reason, reason_code=code))
         draft.record("instance", instance.id, f"will be replaced: {command.reason}")
 
 

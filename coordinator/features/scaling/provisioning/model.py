@@ -10,8 +10,23 @@ from dataclasses import asdict, dataclass, fields
 
 from coordinator.api.v1.provisioning_types_pb2 import ManagedInstance, ManagedPool
 
-ROLLING = "rolling to a new version"
-"""The replacement reason of a rolling update. Such a replacement is cancelled if the new instance fails."""
+
+class Reason(enum.IntEnum):
+    """The reasons for an instance's phase on which something depends. Values match InstanceReason."""
+
+    UNSPECIFIED = 0
+    ROLLING = 1
+    """A rolling update replaces it. That is cancelled if the new instance fails."""
+    SCALE_IN = 2
+
+
+REASONS_V1 = {Reason.ROLLING: "rolling to a new version", Reason.SCALE_IN: "scale-in"}
+"""Cluster version 1 stores no codes, and marks these reasons only by how their text ends. Do not reword them."""
+
+
+def has_reason(code: Reason, *, stored_code: Reason, text: str) -> bool:
+    """Return whether an instance's record, of any cluster version, gives this reason."""
+    return stored_code is code if stored_code else text.endswith(REASONS_V1[code])
 
 
 class Phase(enum.IntEnum):
@@ -33,6 +48,12 @@ class Instance:
     since_unix_ms: int
     reason: str = ""
     is_retiring: bool = False
+    reason_code: Reason = Reason.UNSPECIFIED
+
+    @property
+    def is_rolling(self) -> bool:
+        """Whether a rolling update replaces it."""
+        return self.is_retiring and has_reason(Reason.ROLLING, stored_code=self.reason_code, text=self.reason)
 
     def to_proto(self) -> ManagedInstance:
         """Encode the record."""
@@ -41,7 +62,15 @@ class Instance:
     @classmethod
     def from_proto(cls, row: ManagedInstance) -> Instance:
         """Decode a record."""
-        return cls(row.id, row.pool, Phase(row.phase), row.since_unix_ms, row.reason, row.is_retiring)
+        return cls(
+            id=row.id,
+            pool=row.pool,
+            phase=Phase(row.phase),
+            since_unix_ms=row.since_unix_ms,
+            reason=row.reason,
+            is_retiring=row.is_retiring,
+            reason_code=Reason(row.reason_code),
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +86,7 @@ class Pool:
     start_error: str = ""
     provisioner_error: str = ""
     startup_ms: int = 0
+    failed_instance_id: str = ""
 
     def to_proto(self) -> ManagedPool:
         """Encode the record."""

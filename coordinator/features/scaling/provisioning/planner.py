@@ -30,7 +30,14 @@ from coordinator.core.machine.shard_index import shards_naming
 from coordinator.core.machine.state import State
 from coordinator.features.auth.enrolment.machine import ENROLMENTS
 from coordinator.features.scaling.provisioning.machine import MANAGED_INSTANCES, get_pool
-from coordinator.features.scaling.provisioning.model import ROLLING, Instance, Phase, is_instance_id, new_instance_id
+from coordinator.features.scaling.provisioning.model import (
+    REASONS_V1,
+    Instance,
+    Phase,
+    Reason,
+    is_instance_id,
+    new_instance_id,
+)
 from coordinator.features.scaling.provisioning.status import unmanaged_instances
 from coordinator.features.tasks.catalog import INSTANCES
 
@@ -112,7 +119,7 @@ class _Round:
         for row in list(self._rows.values()):
             self._advance(row)
         for row in self._rolling() if self._pool.failures > self._before.failures else ():
-            self._put(replace(row, is_retiring=False, reason=""))
+            self._put(replace(row, is_retiring=False, reason="", reason_code=Reason.UNSPECIFIED))
         self._adopt_orphans()
         self._shrink()
         start = self._grow()
@@ -144,8 +151,8 @@ class _Round:
     def _put(self, row: Instance) -> None:
         self._rows[row.id] = self._changed[row.id] = row
 
-    def _move(self, row: Instance, phase: Phase, reason: str = "") -> None:
-        self._put(replace(row, phase=phase, since_unix_ms=self._now_ms, reason=reason))
+    def _move(self, row: Instance, phase: Phase, reason: str = "", code: Reason = Reason.UNSPECIFIED) -> None:
+        self._put(replace(row, phase=phase, since_unix_ms=self._now_ms, reason=reason, reason_code=code))
 
     def _track_idle(self) -> None:
         idle = {}
@@ -168,13 +175,13 @@ class _Round:
         if row.phase is Phase.DRAINING:
             idle_ms = self._now_ms - self._planner.idle_since_ms.get(row.id, self._now_ms)
             if node is None or exit_reason or idle_ms >= IDLE_MS + 1_000 * self._planner.heartbeat_s:
-                self._move(row, Phase.STOPPING, row.reason)
+                self._move(row, Phase.STOPPING, row.reason, row.reason_code)
             elif not node.drain_requested:
                 self._put(row)  # Requests the drain again.
         elif exit_reason or (row.phase is Phase.READY and node is None):
             reason = exit_reason or "its worker is down"
             if row.phase is Phase.STARTING or self._now_ms - row.since_unix_ms < STABLE_MS:
-                self._count_failure(f"{row.id}: {reason}")
+                self._count_failure(f"{row.id}: {reason}", instance_id=row.id)
             self._move(row, Phase.STOPPING, reason)
         elif node is not None and node.drain_requested:
             self._move(replace(row, is_retiring=True), Phase.DRAINING, "drained by an operator")
@@ -184,18 +191,18 @@ class _Round:
     def _advance_starting(self, row: Instance, node: Node | None) -> None:
         metrics, app = self._seen.heartbeat(row.id), INSTANCES.of(self._state).get(row.id)
         if row.is_retiring:
-            self._move(row, Phase.DRAINING, row.reason)
+            self._move(row, Phase.DRAINING, row.reason, row.reason_code)
         elif node and node.is_serving and app and metrics and self._is_healthy_enough(metrics):
             took_ms = max(1, self._now_ms - row.since_unix_ms)
             self._pool = replace(self._pool, startup_ms=(3 * (self._pool.startup_ms or took_ms) + took_ms) // 4)
             self._move(row, Phase.READY)
         elif reason := self._start_problem(row):
-            self._count_failure(f"{row.id}: {reason}")
+            self._count_failure(f"{row.id}: {reason}", instance_id=row.id)
             self._move(replace(row, is_retiring=True), Phase.DRAINING if node else Phase.STOPPING, reason)
 
     def _rolling(self) -> list[Instance]:
         rows = (row for row in self._rows.values() if row.phase in (Phase.READY, Phase.DRAINING))
-        return [row for row in rows if row.is_retiring and row.reason.endswith(ROLLING)]
+        return [row for row in rows if row.is_rolling]
 
     def _is_healthy_enough(self, metrics: NodeMetrics) -> bool:
         """Return whether a new instance is healthy enough to serve.
@@ -224,12 +231,14 @@ class _Round:
             return "the provisioner does not list it"
         return ""
 
-    def _count_failure(self, error: str) -> None:
+    def _count_failure(self, error: str, *, instance_id: str = "") -> None:
         # Instances that fail together count once. Otherwise one bad batch would cause the longest delay.
         if self._now_ms >= self._pool.retry_unix_ms:
             failures = self._pool.failures + 1
             retry_ms = self._now_ms + round(1_000 * backoff_s(failures, BACKOFF_S, BACKOFF_S_MAX))
-            self._pool = replace(self._pool, failures=failures, retry_unix_ms=retry_ms, start_error=error)
+            self._pool = replace(
+                self._pool, failures=failures, retry_unix_ms=retry_ms, start_error=error, failed_instance_id=instance_id
+            )
 
     def _ready_since_failure(self) -> list[Instance]:
         return [row for row in self._counted(Phase.READY) if row.since_unix_ms >= self._pool.retry_unix_ms]
@@ -240,7 +249,7 @@ class _Round:
             return
         latest_ms = max((row.since_unix_ms for row in self._ready_since_failure()), default=pool.retry_unix_ms)
         if self._now_ms - latest_ms >= STABLE_MS:
-            self._pool = replace(pool, failures=0, retry_unix_ms=0, start_error="")
+            self._pool = replace(pool, failures=0, retry_unix_ms=0, start_error="", failed_instance_id="")
 
     def _adopt_orphans(self) -> None:
         for name in sorted(self._listed.keys() - self._rows.keys()):
@@ -261,7 +270,10 @@ class _Round:
         if math.inf not in ranks.values():
             ready.sort(key=lambda row: (ranks[row.id], -row.since_unix_ms))
             for row in ready[: min(surplus, CHANGES_MAX)]:
-                self._move(row, Phase.DRAINING, row.reason if row.is_retiring else "scale-in")
+                if row.is_retiring:
+                    self._move(row, Phase.DRAINING, row.reason, row.reason_code)
+                else:
+                    self._move(row, Phase.DRAINING, REASONS_V1[Reason.SCALE_IN], Reason.SCALE_IN)
 
     def _drain_rank(self, row: Instance) -> float:
         """Rank replaced instances first, then faulty ones, then by running tasks. Return infinity if unknown."""

@@ -9,7 +9,7 @@ from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.provisioning_types_pb2 import ReplaceInstance
 from coordinator.core.serving import Call, Master, Problem, ServerPart, Service
 from coordinator.features.scaling.provisioning.machine import MANAGED_INSTANCES, MANAGED_POOLS
-from coordinator.features.scaling.provisioning.model import ROLLING
+from coordinator.features.scaling.provisioning.model import REASONS_V1, Reason
 from coordinator.features.scaling.provisioning.status import problems
 
 
@@ -29,8 +29,8 @@ class ProvisioningService(rpc.ProvisioningServiceServicer):
         )
 
     async def ReplaceInstance(self, request: api.ReplaceInstanceRequest, context: Call) -> api.ReplaceInstanceResponse:
-        reason = ROLLING if request.is_rolling else "requested by an operator"
-        command = Command(replace_instance=ReplaceInstance(id=request.id, reason=reason))
+        reason = REASONS_V1[Reason.ROLLING] if request.is_rolling else "requested by an operator"
+        command = Command(replace_instance=ReplaceInstance(id=request.id, reason=reason, is_rolling=request.is_rolling))
         await self._master.submit(command, request.request_id, context)
         return api.ReplaceInstanceResponse()
 

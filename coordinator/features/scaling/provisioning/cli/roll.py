@@ -5,8 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 
+from coordinator.api import records
 from coordinator.common.model.errors import DefiniteError
 from coordinator.features.scaling.provisioning.client import InstancesClient
+from coordinator.features.scaling.provisioning.model import Reason, has_reason
 from coordinator.features.tasks.client import PoolsClient
 
 POLL_S = 0.5
@@ -34,9 +36,9 @@ def roll_pool(instances: InstancesClient, pools: PoolsClient, pool: str) -> Iter
                 yield f"{name} is ready with version {offers[name].app_version}"
         # The reconciler withdraws the replacement if its successor fails.
         problems = [record.start_error] if replaced in rows and not rows[replaced].is_retiring else []
-        problems += [record.start_error for name in new if record.start_error.startswith(name)]
+        problems += [record.start_error] if _failed_instance(record) in new else []
         problems += [
-            f"{name}: {rows[name].reason}" for name in new & rows.keys() - ready if rows[name].reason != "scale-in"
+            f"{name}: {rows[name].reason}" for name in new & rows.keys() - ready if not _is_scaled_in(rows[name])
         ]
         if is_between_steps := replaced not in rows:
             excluded = (offers[name] for name in (ready - old) & offers.keys() if offers[name].excluded_reason)
@@ -55,3 +57,13 @@ def roll_pool(instances: InstancesClient, pools: PoolsClient, pool: str) -> Iter
     for name in sorted(offers.keys() - rows.keys() - old):
         yield f"{name} is not managed, and serves version {offers[name].app_version} until you reload it"
     yield f"replaced all {len(old)} managed instances of pool {pool}"
+
+
+def _failed_instance(pool: records.ManagedPool) -> str:
+    # Cluster version 1 has the id only at the start of the text.
+    return pool.failed_instance_id or pool.start_error.partition(": ")[0]
+
+
+def _is_scaled_in(row: records.ManagedInstance) -> bool:
+    code = Reason.SCALE_IN if row.reason_code == "scale_in" else Reason.UNSPECIFIED
+    return has_reason(Reason.SCALE_IN, stored_code=code, text=row.reason)

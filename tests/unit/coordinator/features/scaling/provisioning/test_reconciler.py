@@ -20,7 +20,7 @@ from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.features.auth.enrolment.machine import JOIN_TOKENS
 from coordinator.features.scaling.provisioning.driver import Reconciler
 from coordinator.features.scaling.provisioning.machine import get_pool
-from coordinator.features.scaling.provisioning.model import ROLLING
+from coordinator.features.scaling.provisioning.model import REASONS_V1, Reason
 from coordinator.features.scaling.provisioning.planner import Plan, PlannerInputs, PoolPlanner
 from coordinator.features.scaling.provisioning.status import PoolStatus, pool_status, problems
 from tests.support.drivers.machine import MachineDriver
@@ -283,7 +283,7 @@ async def test_an_instance_gets_tls_if_a_shard_worker_has_it() -> None:
 def test_a_lost_session_does_not_excuse_a_successors_failed_check() -> None:
     """The old instance is degraded after a failover, but passes its checks."""
     fleet = Fleet(1)
-    fleet.accept(replace_instance={"id": fleet.started[0], "reason": ROLLING})
+    fleet.accept(replace_instance={"id": fleet.started[0], "reason": REASONS_V1[Reason.ROLLING]})
     fleet.converge(1, 1)
     for name, status in zip(fleet.started, ("healthy", "degraded"), strict=True):
         fleet.metrics[name].MergeFrom(NodeMetrics(health="degraded", health_checks={"dependencies": status}))
@@ -295,7 +295,7 @@ def test_a_lost_session_does_not_excuse_a_successors_failed_check() -> None:
 def test_a_roll_accepts_a_degraded_successor_only_for_a_degraded_instance(old_health: str) -> None:
     """Otherwise the replacement is withdrawn, and no further instance starts."""
     fleet = Fleet(1)
-    fleet.accept(replace_instance={"id": fleet.started[0], "reason": ROLLING})
+    fleet.accept(replace_instance={"id": fleet.started[0], "reason": REASONS_V1[Reason.ROLLING]})
     fleet.converge(1, 1)
     old, new = fleet.started
     fleet.metrics[old].health, fleet.metrics[new].health = old_health, "degraded"
