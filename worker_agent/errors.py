@@ -108,6 +108,9 @@ class Outage(Exception):
         delay_s: The least time to wait, if the service has named one.
     """
 
+    fault = ""
+    """If a model's provider is unavailable, the part of the message that says so without quoting a prompt."""
+
     def __init__(self, reason: str, delay_s: float = 0) -> None:
         super().__init__(reason)
         self.delay_s = delay_s

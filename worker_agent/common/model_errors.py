@@ -18,12 +18,13 @@ import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
+from typing import Self
 
 from coordinator.common.model.errors import CoordinatorError
-from worker_agent.errors import PermanentError, ProviderOutage, RetryAfter
+from worker_agent.errors import Outage, PermanentError, ProviderOutage, RetryAfter
 
 DETAIL_CHARS_MAX = 600
-_FAULT = re.compile(
+_FAULT_IN_TEXT = re.compile(
     r"the (?:request to the )?model endpoint at [\w.:-]{0,253} "
     r"(?:returned HTTP \d{3}(?:; check [\w. ]{1,60})?|reports that the account has no credit left"
     r"|sent an (?:invalid response|error in its reply)|failed(?:: Request timed out)?"
@@ -55,9 +56,18 @@ _UNSENT = {"ConnectError", "ConnectTimeout", "PoolTimeout", "ProxyError", "MaxRe
 class ModelError(Exception):
     """A model call has failed. Its subclasses say when the task does not simply use up an attempt."""
 
+    fault = ""
+    """The start of the message, if it names the provider and its fault. Unlike the rest, it never quotes a prompt."""
     is_rate_limit = False
     has_unfinished_arguments = False
     """Whether the model has left out the end of a tool call's JSON, which it may correct if it is told."""
+
+    @classmethod
+    def of_provider(cls, fault: str, rest: str = "") -> Self:
+        """Return an error whose message is `fault` followed by `rest`. Alerts may show only the first."""
+        error = cls(fault + rest)
+        error.fault = fault
+        return error
 
 
 class ModelOutage(ModelError, ProviderOutage):
@@ -70,6 +80,7 @@ class StepOutage(ModelError, RetryAfter):
     def __init__(self, outage: ModelOutage) -> None:
         Exception.__init__(self, str(outage))  # RetryAfter would refuse a delay of 0, which means the usual backoff.
         self.outage = outage
+        self.fault = outage.fault
         self.delay_s = outage.delay_s
 
 
@@ -92,9 +103,17 @@ def says_too_long(message: str) -> bool:
     return bool(_TOO_LONG.search(message))
 
 
-def describe_fault(message: str) -> str:
-    """Return the part of an error that names the provider and its fault, or "". The rest may quote a prompt."""
-    found = _FAULT.search(message[:DETAIL_CHARS_MAX])
+def fault_of(error: BaseException) -> str:
+    """Return the provider's fault that an exception reports, or ""."""
+    return error.fault if isinstance(error, ModelError | Outage) else ""
+
+
+def find_fault(message: str) -> str:
+    """Return the provider's fault in an error that has only its text, or "".
+
+    That is so if 0.1.0 has reported or stored the error, or if an app has quoted it in one of its own.
+    """
+    found = _FAULT_IN_TEXT.search(message[:DETAIL_CHARS_MAX])
     return found[0] if found else ""
 
 
@@ -105,28 +124,30 @@ def status_error(host: str, status: int, headers: Mapping[str, str], body: str, 
     detail = _safe_detail(body, keys)
     delay_s = requested_delay_s(headers, time.time())
     if _has_no_credit(status, detail):
-        reason = f"the model endpoint at {host} reports that the account has no credit left (HTTP {status}): {detail}"
-        return _unanswered(reason, delay_s)
-    message = f"the model endpoint at {host} returned HTTP {status}"
+        fault = f"the model endpoint at {host} reports that the account has no credit left"
+        return _unanswered(fault, f" (HTTP {status}): {detail}", delay_s)
+    fault = f"the model endpoint at {host} returned HTTP {status}"
     if status in (401, 403):  # Providers quote a part of the rejected key, so leave out their message.
-        message += "; check the API key for this provider"
+        fault += "; check the API key for this provider"
+        rest = ""
     else:
-        message += f": {detail}" + ("; check the base URL and the model's name" if status == 404 else "")
+        rest = f": {detail}" + ("; check the base URL and the model's name" if status == 404 else "")
     # OpenAI also uses 429 for a request that no wait lets in.
     if status >= 500 or status in (401, 408) or (status == 429 and "request too large" not in detail.lower()):
-        outage = _unanswered(message, delay_s)
+        outage = _unanswered(fault, rest, delay_s)
         outage.is_rate_limit = status == 429
         return outage
     if status < 400:
-        return ModelError(message)
-    refusal = ModelRefusal(message)
+        return ModelError.of_provider(fault, rest)
+    refusal = ModelRefusal.of_provider(fault, rest)
     refusal.is_bad_request = status in BAD_REQUEST_STATUSES
     refusal.is_model_unavailable = status in _UNAVAILABLE_MODEL_STATUSES
     return refusal
 
 
-def _unanswered(message: str, delay_s: float) -> ModelOutage:
-    outage = ModelOutage(message, delay_s)
+def _unanswered(fault: str, rest: str, delay_s: float) -> ModelOutage:
+    outage = ModelOutage(fault + rest, delay_s)
+    outage.fault = fault
     outage.is_unanswered = True
     return outage
 
@@ -135,12 +156,12 @@ def event_error(host: str, event: object, keys: Iterable[str]) -> ModelError:
     """Return the exception for an error that the provider has reported after the status 200."""
     detail = _safe_detail(str(event), keys)
     kind = ModelRefusal if _BAD_REQUEST_EVENT.search(detail) else ModelOutage
-    return kind(f"the model endpoint at {host} sent an error in its reply: {detail}")
+    return kind.of_provider(f"the model endpoint at {host} sent an error in its reply", f": {detail}")
 
 
 def early_end_error(host: str) -> ModelError:
     """Return the exception for a stream that has ended without its final event."""
-    return ModelOutage(f"the model endpoint at {host} ended its stream before the reply was complete")
+    return ModelOutage.of_provider(f"the model endpoint at {host} ended its stream before the reply was complete")
 
 
 def cut_off_error(model: str) -> ModelError:
@@ -172,11 +193,11 @@ def transport_error(host: str, error: BaseException) -> ModelError:
     if isinstance(root, ModelError):  # The error comes from the metering wrapper, which has classified it.
         return root
     if is_sent(error) and any("Timeout" in name for name in names):  # It is paid for, so it must not go on for an hour.
-        return ModelError(f"the request to the model endpoint at {host} failed: Request timed out")
+        return ModelError.of_provider(f"the request to the model endpoint at {host} failed: Request timed out")
     if isinstance(root, CoordinatorError) or _MISUSE.intersection(names):
         advice = "" if host else "; the base URL must begin with http:// or https://"
-        return ModelError(f"the request to the model endpoint at {host} failed: {names[-1]}{advice}")
-    outage = ModelOutage(f"the model endpoint at {host} is unreachable: {_explain_connection(chain)}")
+        return ModelError.of_provider(f"the request to the model endpoint at {host} failed", f": {names[-1]}{advice}")
+    outage = ModelOutage.of_provider(f"the model endpoint at {host} is unreachable: {_explain_connection(chain)}")
     outage.is_unanswered = not is_sent(error)
     return outage
 

@@ -416,7 +416,9 @@ class Program:
             if isinstance(error, TaskCancelled):  # The lease has ended, which is no fault of the turn.
                 raise NeedsResident(self._resident.name) from None
             if proxy and proxy.upstream.outage:
-                raise Outage(str(proxy.upstream.outage), proxy.upstream.outage.delay_s) from error
+                outage = Outage(str(proxy.upstream.outage), proxy.upstream.outage.delay_s)
+                outage.fault = proxy.upstream.outage.fault
+                raise outage from error
             if isinstance(error, self._httpx.TransportError):  # It must not be taken for a provider's outage.
                 raise ResidentError(
                     f"the connection to resident {self._resident.name} broke ({error!r}); "

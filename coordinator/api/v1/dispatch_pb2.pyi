@@ -788,6 +788,7 @@ class AttemptResult(_message.Message):
     BUDGET_RENEWS_UNIX_MS_FIELD_NUMBER: _builtins.int
     DIFFERENCE_FIELD_NUMBER: _builtins.int
     CRASH_GROUP_FIELD_NUMBER: _builtins.int
+    PROVIDER_FAULT_FIELD_NUMBER: _builtins.int
     outcome: _task_pb2.AttemptOutcome.ValueType
     """How it ended."""
     result: _builtins.str
@@ -814,6 +815,8 @@ class AttemptResult(_message.Message):
     """Set with RELEASED if the task must go on where this resident of its user runs."""
     budget_renews_unix_ms: _builtins.int
     """Set with `throttle` if a daily or monthly budget is used up: when it renews."""
+    provider_fault: _builtins.str
+    """The part of `error` that names a model's provider and its fault, if any. It quotes no prompt."""
     @_builtins.property
     def wait(self) -> _task_pb2.WakeCondition:
         """Set with SUSPENDED."""
@@ -845,10 +848,11 @@ class AttemptResult(_message.Message):
         budget_renews_unix_ms: _builtins.int = ...,
         difference: _task_pb2.ReplayDifference | None = ...,
         crash_group: _journal_pb2.CrashGroup | None = ...,
+        provider_fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["crash_group", b"crash_group", "difference", b"difference", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_renews_unix_ms", b"budget_renews_unix_ms", "crash_group", b"crash_group", "difference", b"difference", "error", b"error", "error_code", b"error_code", "finish_reason", b"finish_reason", "is_child_late", b"is_child_late", "is_final", b"is_final", "isolate", b"isolate", "outcome", b"outcome", "resident", b"resident", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "throttle", b"throttle", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_renews_unix_ms", b"budget_renews_unix_ms", "crash_group", b"crash_group", "difference", b"difference", "error", b"error", "error_code", b"error_code", "finish_reason", b"finish_reason", "is_child_late", b"is_child_late", "is_final", b"is_final", "isolate", b"isolate", "outcome", b"outcome", "provider_fault", b"provider_fault", "resident", b"resident", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "throttle", b"throttle", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

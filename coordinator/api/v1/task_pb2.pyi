@@ -406,6 +406,7 @@ class TaskAttempt(_message.Message):
     OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
     CACHED_TOKENS_FIELD_NUMBER: _builtins.int
     APP_VERSION_FIELD_NUMBER: _builtins.int
+    PROVIDER_FAULT_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Starts at 1, and continues after a redrive."""
     instance_id: _builtins.str
@@ -434,6 +435,8 @@ class TaskAttempt(_message.Message):
     """The part of the other tokens that providers read from their prompt caches."""
     app_version: _builtins.str
     """The version of the app's code that ran it."""
+    provider_fault: _builtins.str
+    """The part of `error` that names a model's provider and its fault, if any. It quotes no prompt."""
     def __init__(
         self,
         *,
@@ -451,10 +454,11 @@ class TaskAttempt(_message.Message):
         output_tokens: _builtins.float = ...,
         cached_tokens: _builtins.float = ...,
         app_version: _builtins.str = ...,
+        provider_fault: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "cached_tokens", b"cached_tokens", "cost_usd", b"cost_usd", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "is_over_quota", b"is_over_quota", "number", b"number", "outcome", b"outcome", "output_tokens", b"output_tokens", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_version", b"app_version", "cached_tokens", b"cached_tokens", "cost_usd", b"cost_usd", "error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "is_over_quota", b"is_over_quota", "number", b"number", "outcome", b"outcome", "output_tokens", b"output_tokens", "provider_fault", b"provider_fault", "started_unix_ms", b"started_unix_ms", "tokens", b"tokens", "unpriced_calls", b"unpriced_calls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

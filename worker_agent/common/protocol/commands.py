@@ -32,6 +32,7 @@ class HandlerResult(msgspec.Struct, array_like=True):
     budget_renews_unix_ms: int = 0
     started_s: float = 0
     """Not part of the result: the host's monotonic time at which the handler was called, or 0."""
+    provider_fault: str = ""
 
 
 RunResult: TypeAlias = tuple[HandlerResult, Changes]

@@ -487,7 +487,8 @@ class AwaitProvider(Request[bool]):
 
     call: int
     """A number that identifies the model call among the attempt's waiting calls."""
-    error: str
+    fault: str
+    """The provider's fault, if it is known. Operators see it, so it must not quote a prompt."""
     delay_s: float
     failed_s: float
     """How long the failed try took. Like the delay, it does not count towards the task's timeout."""

@@ -110,9 +110,9 @@ async def _send(calls: list[_Call]) -> None:
             for call, choice in zip(calls, choices, strict=True):
                 call.reading.read(shared | {"choices": [choice]})
         except MALFORMED as error:
-            raise ModelError(
-                f"the model endpoint at {host} sent an invalid response ({type(error).__name__}); "
-                "check that llm.base_url is an OpenAI-compatible API"
+            raise ModelError.of_provider(
+                f"the model endpoint at {host} sent an invalid response",
+                f" ({type(error).__name__}); check that llm.base_url is an OpenAI-compatible API",
             ) from None
 
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from worker_agent.common.metrics import current_pool, note, record
-from worker_agent.common.model_errors import ModelError, ModelRefusal, describe_fault
+from worker_agent.common.model_errors import ModelError, ModelRefusal
 
 WAITING_S = 5.0
 UNANSWERED_S = 30.0
@@ -46,10 +46,9 @@ def watch_request(host: str) -> Iterator[OpenRequest]:
     except ModelRefusal:  # The request is at fault, not the provider.
         raise
     except ModelError as error:
-        fault = describe_fault(str(error))
-        if fault and not error.is_rate_limit:
+        if error.fault and not error.is_rate_limit:
             record("gpt_failure_percent", 100)
-            note("gpt_failure_percent", fault)
+            note("gpt_failure_percent", error.fault)
         raise
     else:
         record("gpt_replies_per_min")

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import Task, TaskAttempt
 from coordinator.features.tasks.differences import describe
-from worker_agent.common.model_errors import describe_fault
+from worker_agent.common.model_errors import find_fault
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 
 CAUSE_CHARS_MAX = 400
@@ -49,8 +49,9 @@ def ended_attempts(task: Task) -> list[TaskAttempt]:
 
 def cause_of(task: Task) -> str:
     """Return why a task is in an outage, without a provider's message, which may quote a prompt."""
-    error = ended_attempts(task)[-1].error
-    return describe_fault(error) or " ".join(error.split())[:CAUSE_CHARS_MAX]
+    attempt = ended_attempts(task)[-1]
+    fault = attempt.provider_fault or find_fault(attempt.error)
+    return " ".join((fault or attempt.error).split())[:CAUSE_CHARS_MAX]
 
 
 class Obstacles:

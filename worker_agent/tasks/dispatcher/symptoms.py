@@ -16,10 +16,10 @@ from coordinator.api.v1.metrics_pb2 import HandlerResults
 from coordinator.common.model import errors
 from coordinator.features.monitoring.samples import EventWindow, Sample
 from coordinator.features.tasks.model import CLASSES, SUMMARY_TASK_PREFIX
-from worker_agent.common.model_errors import describe_fault
+from worker_agent.common.model_errors import find_fault
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.dispatcher.instances import Claim
-from worker_agent.tasks.dispatcher.obstacles import Obstacles
+from worker_agent.tasks.dispatcher.obstacles import CAUSE_CHARS_MAX, Obstacles
 from worker_agent.tasks.dispatcher.queues import Lane
 from worker_agent.tasks.dispatcher.wait_reason import WaitReason
 
@@ -262,7 +262,7 @@ def _describe_failure(result: AttemptResult | None) -> str:
         return "expires before it starts"
     if result.outcome in _OUTCOMES:
         return _OUTCOMES[result.outcome]
-    fault = describe_fault(result.error)
+    fault = result.provider_fault[:CAUSE_CHARS_MAX] or find_fault(result.error)
     if fault:
         return f"fails because {fault}"
     exception = _EXCEPTION.match(result.error)

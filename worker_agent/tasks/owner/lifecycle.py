@@ -27,6 +27,7 @@ from coordinator.features.tasks.model import (
 )
 from coordinator.features.tasks.settings import TaskSettings
 from coordinator.features.tasks.waits import WAIT_S_MAX, is_awaited
+from worker_agent.tasks.dispatcher.obstacles import CAUSE_CHARS_MAX
 
 WAITING = task_pb2.TASK_STATE_WAITING
 RUNNING = task_pb2.TASK_STATE_RUNNING
@@ -171,6 +172,7 @@ def end_attempt(
         return
 
     attempt.error = result.error[:ERROR_CHARS_MAX]
+    attempt.provider_fault = result.provider_fault[:CAUSE_CHARS_MAX]
     attempt.is_over_quota = result.throttle == dispatch_pb2.THROTTLE_SCOPE_USER
     task.awaited_resident = result.resident[:ERROR_CODE_CHARS_MAX]
     _update_isolation(row, result)

@@ -247,9 +247,9 @@ async def _explain(error: Exception, call: _Call, name: ModelName) -> BaseExcept
         return failure
     if isinstance(error, ContentFilterError):
         return ModelRefusal(f"the content filter of {name.name} has refused the request")
-    return ModelError(
-        f"the model endpoint at {call.account.host} sent an invalid response ({type(error).__name__}); "
-        f"check that its address serves the API of {name.api.value}"
+    return ModelError.of_provider(
+        f"the model endpoint at {call.account.host} sent an invalid response",
+        f" ({type(error).__name__}); check that its address serves the API of {name.api.value}",
     )
 
 

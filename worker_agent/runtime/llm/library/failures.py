@@ -17,15 +17,19 @@ def translate(error: BaseException, host: str) -> ModelError | None:
         failure = status_error(host, error.status_code, headers=error.headers or {}, body=str(error.body), keys=keys)
         return refine(failure, error)
     if isinstance(error, library.ModelTimeoutError) and may_be_billed(error):
-        return ModelError(f"the request to the model endpoint at {host} failed: Request timed out")
+        return ModelError.of_provider(f"the request to the model endpoint at {host} failed: Request timed out")
     if isinstance(error, library.ModelConnectionError | library.ModelAuthenticationError):
         cause = type(error.__cause__ or error).__name__
-        outage = ModelOutage(f"the model endpoint at {host} is unreachable: {cause}; check the network and credentials")
+        outage = ModelOutage.of_provider(
+            f"the model endpoint at {host} is unreachable: {cause}; check the network and credentials"
+        )
         outage.is_unanswered = not may_be_billed(error)
         return outage
     if error.in_stream:
         return event_error(host, error.body, keys)
-    return ModelError(f"the model endpoint at {host} sent an invalid response ({type(error).__name__})")
+    return ModelError.of_provider(
+        f"the model endpoint at {host} sent an invalid response", f" ({type(error).__name__})"
+    )
 
 
 def refine(failure: ModelError, error: BaseException) -> ModelError:
@@ -33,7 +37,9 @@ def refine(failure: ModelError, error: BaseException) -> ModelError:
     if not isinstance(failure, ModelRefusal):
         return failure
     if isinstance(error, library.ModelServerError | library.ModelUnavailableError):  # Such as Bedrock's 424.
-        return ModelOutage(str(failure))
+        outage = ModelOutage(str(failure))
+        outage.fault = failure.fault
+        return outage
     if isinstance(error, library.ModelNotFoundError | library.ModelAuthenticationError):  # Some answer these with 400.
         failure.is_model_unavailable = True
         failure.is_bad_request = False

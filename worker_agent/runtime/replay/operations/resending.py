@@ -75,7 +75,7 @@ class ProviderWait:
             _log.warning("a model call in step %r has met an outage: %s", self._work.name, outage)
         failed_s = time.monotonic() - self._tried_at_s
         self._extend_timeouts(failed_s=failed_s, delay_s=delay_s)
-        request = AwaitProvider(call=self._number, error=str(outage), delay_s=delay_s, failed_s=failed_s)
+        request = AwaitProvider(call=self._number, fault=outage.fault, delay_s=delay_s, failed_s=failed_s)
         for step in self._work.chain():
             step.provider_waits += 1
         try:

@@ -6,7 +6,7 @@ not need that provider. An attempt keeps its place from a call's first failure u
 
 from __future__ import annotations
 
-from worker_agent.common.model_errors import describe_fault
+from worker_agent.common.model_errors import DETAIL_CHARS_MAX
 from worker_agent.common.protocol.requests import AwaitProvider
 from worker_agent.tasks.executor.attempt.reporter import Reporter
 from worker_agent.tasks.executor.attempt.state import AttemptState, Services
@@ -40,8 +40,7 @@ class ProviderWaits:
         if self._waiter.must_not_idle or not self._pool.admit_provider_wait(self._held):
             return False
         self._calls.add(request.call)
-        fault = describe_fault(request.error)  # The rest may quote a prompt, which operators must not see.
-        self._reporter.send_provider_fault(fault or "the model endpoint is unavailable")
+        self._reporter.send_provider_fault(request.fault[:DETAIL_CHARS_MAX] or "the model endpoint is unavailable")
         with self._limit.paused(refund_s=request.failed_s):
             return await self._waiter.pause(request.delay_s)
 

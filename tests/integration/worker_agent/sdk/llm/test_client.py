@@ -22,7 +22,7 @@ from tests.integration.worker_agent.sdk.llm.conftest import KEY, Tasks
 from tests.support.servers.llm import HI, TOKENS, Provider, app, events, failure
 from worker_agent import App, ModelError, PermanentError, current_context
 from worker_agent.common import metrics
-from worker_agent.common.model_errors import ModelOutage, ModelRefusal, describe_fault, requested_delay_s
+from worker_agent.common.model_errors import ModelOutage, ModelRefusal, requested_delay_s
 from worker_agent.examples.models import OPENAI_MODEL
 from worker_agent.testing import AppTester
 
@@ -266,7 +266,7 @@ async def test_exhausted_credit_is_named(tester: AppTester, provider: Provider) 
     provider.script.append(failure(429, "insufficient_quota of org-secret", "200"))
     with pytest.raises(ModelOutage) as raised:
         await ask(tester)
-    fault = describe_fault(str(raised.value))
+    fault = raised.value.fault
     assert fault == "the model endpoint at 127.0.0.1 reports that the account has no credit left"
     assert (await ask(tester))["text"] == "HI"
 

@@ -20,7 +20,7 @@ from tests.integration.worker_agent.sdk.llm.test_other_clients import openai_age
 from tests.integration.worker_agent.sdk.llm.test_proxy import post
 from tests.support.servers.llm import HI, MODEL, Provider, failure, sse, stream_of
 from worker_agent import PermanentError, current_context
-from worker_agent.common.model_errors import ModelError, ModelOutage, ModelRefusal, describe_fault
+from worker_agent.common.model_errors import ModelError, ModelOutage, ModelRefusal
 from worker_agent.errors import Outage
 from worker_agent.runtime.llm.outages import classify, find_outage
 from worker_agent.runtime.replay.entries.failures import restore_failure, store_failure
@@ -97,7 +97,7 @@ async def test_a_failed_connection_keeps_its_cause(
     async def fault(url: str) -> str:
         found = await ending(tasks, partial(client, url))
         assert isinstance(found, ModelOutage)
-        assert describe_fault(str(found)) == str(found)
+        assert found.fault == str(found)
         assert "key" not in str(found)
         return str(found)
 

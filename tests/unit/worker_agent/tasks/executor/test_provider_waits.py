@@ -16,7 +16,7 @@ from worker_agent.tasks.executor.owners.holder import Held
 from worker_agent.tasks.executor.permits import Permits
 from worker_agent.tasks.quotas.attempt import AttemptQuotas
 
-WAIT = AwaitProvider(call=1, error="503", delay_s=0, failed_s=0)
+WAIT = AwaitProvider(call=1, fault="503", delay_s=0, failed_s=0)
 
 
 async def start_attempt(capacity: Capacity) -> ExecutorAttempt:
