@@ -45,7 +45,7 @@ def held(world: World, name: str) -> int:
 
 def warnings(world: World) -> str:
     assert world.control is not None
-    return "\n".join(world.control.problems())
+    return "\n".join(map(str, world.control.problems()))
 
 
 def take_out(world: World, name: str) -> None:

@@ -13,7 +13,9 @@ SUSPECT_S = CONFIG.session.suspect_s
 
 
 def is_damped(world: World) -> bool:
-    return world.control is not None and any("missed heartbeats at once" in each for each in world.control.problems())
+    return world.control is not None and any(
+        "missed heartbeats at once" in str(each) for each in world.control.problems()
+    )
 
 
 @pytest.mark.parametrize("seed", range(3))

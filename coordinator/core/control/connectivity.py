@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection
 from coordinator.api.v1.session_pb2 import NodeMetrics
 from coordinator.common.model import Monotonic
 from coordinator.common.model.formatting import format_names
+from coordinator.common.model.problem import WorkerProblem
 from coordinator.core.machine.state import State
 
 LASTING_S = 3.0
@@ -64,7 +65,7 @@ class Connectivity:
         counts = Counter(name for cut in cuts for name in cut)
         return frozenset(name for cut in cuts for name in cut if counts[name] > min(counts[each] for each in cut))
 
-    def problems(self, now: Monotonic) -> tuple[str, ...]:
+    def problems(self, now: Monotonic) -> tuple[WorkerProblem, ...]:
         """Return a warning for each worker that lacks a direct connection to others."""
         advice = "check the network and the firewall for their gRPC and peer ports"
         cuts, found = self.cuts(now, LASTING_S), []
@@ -72,11 +73,13 @@ class Connectivity:
             counts = Counter(name for cut in cuts for name in cut)
             worst = max(sorted(counts), key=counts.__getitem__)
             peers = sorted(name for cut in cuts if worst in cut for name in cut - {worst})
-            found.append(f"{worst} is cut off from {format_names(peers)}, although the masters reach them; {advice}")
+            text = f"{worst} is cut off from {format_names(peers)}, although the masters reach them"
+            found.append(WorkerProblem(code="cut_off", worker_ids=(worst,), text=text, advice=advice))
             cuts = {cut for cut in cuts if worst not in cut}
         for node_id, peers in sorted(self._relayed.items()):
             if peers and node_id in self._responsive(now):
-                found.append(f"{node_id} reaches {format_names(peers)} only through another worker; {advice}")
+                text = f"{node_id} reaches {format_names(peers)} only through another worker"
+                found.append(WorkerProblem(code="relayed", worker_ids=(node_id,), text=text, advice=advice))
         return tuple(found)
 
 

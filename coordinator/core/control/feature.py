@@ -11,6 +11,7 @@ from coordinator.api.v1 import session_pb2
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.feature_list import load_parts
 from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.problem import WorkerProblem
 from coordinator.core.control.interface import Controller, Event, Tokens
 from coordinator.core.control.planning import Planning
 from coordinator.core.machine.state import Change, State
@@ -38,7 +39,7 @@ class Subscription:
 
     controller: Controller
     events: Collection[type[Event]]
-    problems: Callable[[], Iterable[str]] = tuple
+    problems: Callable[[], Iterable[str | WorkerProblem]] = tuple
     """Returns warnings for `clusterctl status` that only the controller knows."""
 
 

@@ -18,6 +18,7 @@ import random
 from coordinator.api.v1 import session_pb2
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Monotonic, Move, Shard, WallMs
+from coordinator.common.model.problem import WorkerProblem
 from coordinator.common.model.slowness import Lateness
 from coordinator.core.control.assignment import AssignmentIndex, build_assignment, is_urgent
 from coordinator.core.control.bootstrap import BootstrapControl
@@ -225,11 +226,10 @@ class LeaderControl:
         """Return the latest placement plan, if any."""
         return self._balance.plan()
 
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[str | WorkerProblem, ...]:
         """Return the controllers' warnings for `clusterctl status`."""
         found = (problem for subscription in self._subscriptions for problem in subscription.problems())
-        network = (*self._membership.damping.problems(self._now), *self._connectivity.problems(self._now))
-        return (*network, *found)
+        return (*self._membership.damping.problems(self._now), *self._connectivity.problems(self._now), *found)
 
     def problems_naming_users(self) -> tuple[str, ...]:
         """Return the status warnings that come from the shards' statistics.

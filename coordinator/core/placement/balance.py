@@ -168,8 +168,10 @@ class _Balancer:
         ]
         for name in stalled:
             projection.refusals.add(
+                "stalled",
                 f"{name} receives no shards because the last copy to it stalled; check its address and disk with "
-                "`clusterctl status check`, and see `clusterctl events`"
+                "`clusterctl status check`, and see `clusterctl events`",
+                (name,),
             )
         total = sum(projection.load[name] for name in projection.eligible)
         if total < sum(projection.bands[name].low for name in projection.eligible):
@@ -201,4 +203,4 @@ class _Balancer:
         elif stalled:
             projection.refusals.defer(f"{what}: waiting for {format_names(stalled)}")
         else:
-            projection.refusals.add(f"{what}: every move would break a rule or another worker's bound")
+            projection.refusals.add("unbalanced", f"{what}: every move would break a rule or another worker's bound")

@@ -10,6 +10,7 @@ from collections import Counter
 
 from coordinator.common.model import MoveKind, Node, NodeState, Shard
 from coordinator.common.model.node import count_copies
+from coordinator.core.placement.plan import Goal, Obstacle
 from coordinator.core.placement.projection import Projection, is_draining
 from coordinator.core.placement.ring import shard_position
 
@@ -80,13 +81,15 @@ def repair(projection: Projection) -> None:
         if len(shard.in_sync) < projection.replicas and not (
             shard.quarantine and _restore_quarantined(projection, shard)
         ):
-            _refuse_if_blocked(projection, shard, "cannot be repaired")
+            _refuse_if_blocked(projection, shard, Goal("repair", "cannot be repaired", "cannot be repaired"))
     waiting = []
     for shard in projection.movable_shards():
         if len(shard.in_sync) < projection.replicas:
             waiting.append(shard)
         elif not projection.is_serving(shard.primary):
-            _refuse_if_primary_down(projection, shard, "has|have no serving primary")
+            _refuse_if_primary_down(
+                projection, shard, Goal("serve", "has no serving primary", "have no serving primary")
+            )
     for shard in sorted(waiting, key=lambda shard: (len(shard.in_sync), shard.id)):
         _repair_one(projection, shard)
 
@@ -117,8 +120,9 @@ def _repair_with(projection: Projection, shard: Shard, returned: list[str]) -> N
 
 def _repair_one(projection: Projection, shard: Shard) -> None:
     missing = projection.replicas - len(shard.in_sync)
-    what = f"needs|need {missing} more {'copy' if missing == 1 else 'copies'}"
-    if _refuse_if_primary_down(projection, shard, what):
+    copies = f"{missing} more {'copy' if missing == 1 else 'copies'}"
+    goal = Goal("add_copy", f"needs {copies}", f"need {copies}")
+    if _refuse_if_primary_down(projection, shard, goal):
         return
     # A worker with a failing disk often returns first, but is the last choice.
     healthy = (
@@ -136,43 +140,42 @@ def _repair_one(projection: Projection, shard: Shard) -> None:
     copies_expected = count_copies(projection.nodes, [*shard.in_sync, *held])
     if len(shard.in_sync) > 1 and copies_expected >= projection.replicas:
         delay = f"{projection.settings.repair_delay_s:g} s"
-        projection.refusals.shard(shard.id, what, f"waiting for {', '.join(held)} to come back, for at most {delay}")
+        why = f"waiting for {', '.join(held)} to come back, for at most {delay}"
+        projection.refusals.shard(shard.id, goal, Obstacle("delay", why, tuple(held)))
         return
     found = healthy or projection.choose(shard.lo, shard.in_sync, overflow=True)
     if found is None:
-        projection.refusals.shard(
-            shard.id, what, f"no worker can receive {_explain_no_target(projection, shard.in_sync)}"
-        )
+        projection.refusals.shard(shard.id, goal, _explain_no_target(projection, shard.in_sync))
         return
     projection.add(shard, "", found, MoveKind.REPAIR, f"{len(shard.in_sync)} of {projection.replicas} copies")
 
 
-def _refuse_if_primary_down(projection: Projection, shard: Shard, what: str, node_id: str = "") -> bool:
+def _refuse_if_primary_down(projection: Projection, shard: Shard, goal: Goal) -> bool:
     """Record a refusal and return True if the primary, which is the source of any copy, is not serving."""
     if projection.is_serving(shard.primary):
         return False
     primary = projection.nodes.get(shard.primary)
     state = "unknown" if primary is None else describe(primary)
-    projection.refusals.shard(
-        shard.id, what, f"the only copy to read from is on {shard.primary}, which is {state}", node_id or shard.primary
-    )
+    why = f"the only copy to read from is on {shard.primary}, which is {state}"
+    obstacle = Obstacle(f"primary_{state}", why, (shard.primary,))
+    projection.refusals.shard(shard.id, goal, obstacle, goal.leaving or shard.primary)
     return True
 
 
-def _explain_no_target(projection: Projection, holders: tuple[str, ...], leaving: str = "") -> str:
+def _explain_no_target(projection: Projection, holders: tuple[str, ...], leaving: str = "") -> Obstacle:
     blocked = projection.blocked_by(holders, leaving)
     others = [node for node in projection.nodes.values() if node.id not in blocked and node.state is not NodeState.LEFT]
+    opening = "no worker can receive it"
     if not others and len(blocked) > len(holders):
-        return "it, because every machine already has a copy"
+        return Obstacle("no_machine", f"{opening}, because every machine already has a copy")
+    if not others and len(holders) <= 1:
+        return Obstacle("only_worker", f"{opening}, because there is no other worker")
     if not others:
-        return (
-            "it, because there is no other worker"
-            if len(holders) <= 1
-            else "it, because every worker already has a copy"
-        )
-    named = [f"{node.id} {_unavailable_reason(projection, node)}" for node in others[:WORKERS_NAMED_MAX]]
+        return Obstacle("no_worker", f"{opening}, because every worker already has a copy")
+    shown = others[:WORKERS_NAMED_MAX]
+    named = [f"{node.id} {_unavailable_reason(projection, node)}" for node in shown]
     more = f" and {len(others) - len(named)} more workers are not available" if len(others) > len(named) else ""
-    return f"it ({', '.join(named)}{more})"
+    return Obstacle("unavailable", f"{opening} ({', '.join(named)}{more})", tuple(node.id for node in shown))
 
 
 def _returned_workers(projection: Projection, shard: Shard, leaving: str = "") -> list[str]:
@@ -203,7 +206,7 @@ def drain(projection: Projection) -> None:
         return
     for shard in projection.shards:
         for source in draining.intersection(shard.in_sync):
-            _refuse_if_blocked(projection, shard, f"cannot leave {source}", source)
+            _refuse_if_blocked(projection, shard, _leave(source))
     for shard in projection.movable_shards():
         for source in shard.in_sync:
             if source in draining:
@@ -211,19 +214,23 @@ def drain(projection: Projection) -> None:
                 break
 
 
-def _refuse_if_blocked(projection: Projection, shard: Shard, what: str, node_id: str = "") -> None:
+def _leave(source: str) -> Goal:
+    return Goal("drain", f"cannot leave {source}", f"cannot leave {source}", leaving=source)
+
+
+def _refuse_if_blocked(projection: Projection, shard: Shard, goal: Goal) -> None:
     """Record a refusal if the shard is quarantined or unreadable."""
     if shard.quarantine:
         why = "quarantined; inspect with `clusterctl shards show`, then run `clusterctl shards release`"
-        projection.refusals.shard(shard.id, what, why, node_id)
+        projection.refusals.shard(shard.id, goal, Obstacle("quarantine", why), goal.leaving)
     elif shard.id in projection.unreadable:
         why = f"{shard.primary} failed to read the data during the last copy; retrying within a minute"
-        projection.refusals.shard(shard.id, what, why, node_id)
+        projection.refusals.shard(shard.id, goal, Obstacle("unreadable", why, (shard.primary,)), goal.leaving)
 
 
 def _drain_one(projection: Projection, shard: Shard, source: str) -> None:
-    what = f"cannot leave {source}"
-    if _refuse_if_primary_down(projection, shard, what, source):
+    goal = _leave(source)
+    if _refuse_if_primary_down(projection, shard, goal):
         return
     others = tuple(name for name in shard.in_sync if name != source)
     returned = _returned_workers(projection, shard, leaving=source)
@@ -231,8 +238,8 @@ def _drain_one(projection: Projection, shard: Shard, source: str) -> None:
     if target is None:
         target = _choose_drain_target(projection, shard, source, others)
     if target is None:
-        why = f"no worker can receive {_explain_no_target(projection, shard.in_sync, leaving=source)}"
-        projection.refusals.shard(shard.id, what, why, source)
+        obstacle = _explain_no_target(projection, shard.in_sync, leaving=source)
+        projection.refusals.shard(shard.id, goal, obstacle, source)
         return
     state = "slow" if projection.nodes[source].is_slow else "draining"
     projection.add(shard, source, target, MoveKind.DRAIN, f"{source} is {state}")
@@ -262,8 +269,9 @@ def spread_zones(projection: Projection) -> None:
         others = tuple(name for name in shard.in_sync if name != source)
         target = projection.choose(shard.lo, (*others, source), spread_only=True)
         if target is None:
-            why = "the workers of other zones are at their load bound"
-            projection.refusals.shard(shard.id, f"has|have two copies in zone {zone}", why)
+            goal = Goal("spread", f"has two copies in zone {zone}", f"have two copies in zone {zone}")
+            obstacle = Obstacle("load_bound", "the workers of other zones are at their load bound")
+            projection.refusals.shard(shard.id, goal, obstacle)
             continue
         projection.add(shard, source, target, MoveKind.ZONE, f"two copies in zone {zone}")
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import Move, MoveKind, WallMs
+from coordinator.common.model.problem import WorkerProblem
 from coordinator.core.machine.state import State
 
 SHARDS_NAMED_MAX = 5
@@ -73,15 +74,24 @@ class LoadChange:
     primaries_after: int
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Refusal(WorkerProblem):
+    """A needed change that is not possible now."""
+
+    why: str = ""
+    """The end of `text` that says what keeps shards from their goal."""
+    adds_copy: bool = False
+    """Whether the change would give shards a replica that they lack."""
+    is_deferred: bool = False
+    """Whether it only waits for a later round of balancing, and needs no action."""
+
+
 @dataclass(frozen=True, slots=True)
 class Plan:
     """All moves needed to reach a balanced placement, in start order."""
 
     moves: tuple[PlannedMove, ...] = ()
-    refusals: tuple[str, ...] = ()
-    """One message for each needed change that is not possible now."""
-    deferred: tuple[str, ...] = ()
-    """The refusals that only wait for a later round of balancing, and need no action."""
+    refusals: tuple[Refusal, ...] = ()
     loads: tuple[LoadChange, ...] = ()
     """Each worker's replica and primary counts before and after the plan, sorted by worker id."""
     peak_to_average_before: float = 0.0
@@ -92,9 +102,19 @@ class Plan:
     """When the next repair delay or move cooldown ends and may change the plan; None if there is none."""
 
     @property
-    def blocked(self) -> list[str]:
+    def messages(self) -> tuple[str, ...]:
+        """The text of each refusal."""
+        return tuple(refusal.text for refusal in self.refusals)
+
+    @property
+    def deferred(self) -> tuple[str, ...]:
+        """The messages of the refusals that only wait for a later round of balancing."""
+        return tuple(refusal.text for refusal in self.refusals if refusal.is_deferred)
+
+    @property
+    def blocked(self) -> list[Refusal]:
         """The refusals that waiting does not resolve."""
-        return [refusal for refusal in self.refusals if refusal not in self.deferred]
+        return [refusal for refusal in self.refusals if not refusal.is_deferred]
 
     def peak_to_average_of(self, rates: Mapping[str, float]) -> float:
         """Return the peak-to-average ratio of `rates`, the traffic by worker id; 0 without traffic.
@@ -117,43 +137,68 @@ class DrainCheck(NamedTuple):
     moves: tuple[PlannedMove, ...] = ()
 
 
+class Goal(NamedTuple):
+    """What the planner wants for a shard."""
+
+    code: Literal["assign", "recover", "serve", "repair", "add_copy", "drain", "spread"]
+    of_one: str
+    """The predicate for one shard, such as "needs 1 more copy"."""
+    of_many: str
+    leaving: str = ""
+    """The worker that is being drained."""
+
+
+class Obstacle(NamedTuple):
+    """What keeps a shard from a goal."""
+
+    code: str
+    text: str
+    worker_ids: tuple[str, ...] = ()
+    """The workers that `text` names."""
+
+
 class Refusals:
     """Collects the reasons why moves are not possible, grouping shards that have the same reason."""
 
     def __init__(self) -> None:
-        self._shards: dict[tuple[str, str, str], list[int]] = {}
-        self._messages: list[tuple[str, str]] = []
-        self.deferred: tuple[str, ...] = ()
+        self._shards: dict[tuple[Goal, Obstacle, str], list[int]] = {}
+        self._others: list[Refusal] = []
 
-    def shard(self, shard_id: int, what: str, why: str, node_id: str = "") -> None:
-        """Record a refusal for a shard and, optionally, a worker. `what` gives both verb forms: "needs|need a copy"."""
-        self._shards.setdefault((what, why, node_id), []).append(shard_id)
+    def shard(self, shard_id: int, goal: Goal, obstacle: Obstacle, node_id: str = "") -> None:
+        """Record a refusal for a shard. It keeps the worker `node_id`, if any, from being removed."""
+        self._shards.setdefault((goal, obstacle, node_id), []).append(shard_id)
 
-    def add(self, text: str, node_id: str = "") -> None:
+    def add(self, code: str, text: str, worker_ids: tuple[str, ...] = ()) -> None:
         """Record a refusal that is not specific to a shard."""
-        self._messages.append((text, node_id))
+        self._others.append(Refusal(code=code, worker_ids=worker_ids, text=text))
 
     def defer(self, text: str) -> None:
         """Record a refusal that a later round of balancing is expected to resolve."""
-        self.add(text)
-        self.deferred += (text,)
+        self._others.append(Refusal(code="deferred", worker_ids=(), text=text, is_deferred=True))
 
     def about(self, node_id: str) -> tuple[str, ...]:
-        """Return the messages that concern one worker."""
-        return tuple(text for text, about in self._all() if about == node_id)
+        """Return the messages of the refusals that keep one worker from being removed."""
+        return tuple(
+            _refuse_shards(shard_ids, goal, obstacle).text
+            for (goal, obstacle, about), shard_ids in self._shards.items()
+            if about == node_id
+        )
 
-    def messages(self) -> tuple[str, ...]:
-        """Return all messages in recording order, those about shards first."""
-        return tuple(text for text, _ in self._all())
+    def all(self) -> tuple[Refusal, ...]:
+        """Return the refusals in recording order, those about shards first."""
+        of_shards = [_refuse_shards(ids, goal, obstacle) for (goal, obstacle, _), ids in self._shards.items()]
+        return (*of_shards, *self._others)
 
-    def _all(self) -> list[tuple[str, str]]:
-        grouped = []
-        for (what, why, node_id), shard_ids in self._shards.items():
-            words = [word.partition("|") for word in what.split(" ")]
-            one = len(shard_ids) == 1
-            verb = " ".join(first if one or not bar else last for first, bar, last in words)
-            grouped.append((f"{format_shards(shard_ids)} {verb}: {why}", node_id))
-        return grouped + self._messages
+
+def _refuse_shards(shard_ids: Sequence[int], goal: Goal, obstacle: Obstacle) -> Refusal:
+    predicate = goal.of_one if len(shard_ids) == 1 else goal.of_many
+    return Refusal(
+        code=f"{goal.code}_{obstacle.code}",
+        worker_ids=(goal.leaving, *obstacle.worker_ids) if goal.leaving else obstacle.worker_ids,
+        text=f"{format_shards(shard_ids)} {predicate}: {obstacle.text}",
+        why=obstacle.text,
+        adds_copy=goal.code == "add_copy",
+    )
 
 
 def format_shards(shard_ids: Sequence[int]) -> str:

@@ -37,7 +37,16 @@ from coordinator.core.placement.balance import balance
 from coordinator.core.placement.exchange import is_resting
 from coordinator.core.placement.initial import assign_new_shards
 from coordinator.core.placement.maintenance import drain, drop_duplicates, drop_surplus, repair, spread_zones
-from coordinator.core.placement.plan import DrainCheck, Exclusions, LoadChange, Plan, PlannedMove, within_budgets
+from coordinator.core.placement.plan import (
+    DrainCheck,
+    Exclusions,
+    Goal,
+    LoadChange,
+    Obstacle,
+    Plan,
+    PlannedMove,
+    within_budgets,
+)
 from coordinator.core.placement.primaries import transfer
 from coordinator.core.placement.projection import Projection
 from coordinator.core.placement.ring import Ring, RingMember
@@ -89,8 +98,7 @@ class Planner:
         moves = within_budgets(sorted(projection.planned, key=lambda move: move.kind.value), state, self._settings)
         plan = Plan(
             moves=moves,
-            refusals=projection.refusals.messages(),
-            deferred=projection.refusals.deferred,
+            refusals=projection.refusals.all(),
             loads=_loads(projection),
             peak_to_average_before=_peak(projection, projection.load_before),
             peak_to_average_after=_peak(projection, projection.load),
@@ -196,9 +204,11 @@ def _is_even_after(projection: Projection, move: PlannedMove) -> bool:
 def _refuse_unassigned(projection: Projection) -> None:
     for _, shard in sorted(projection.state.shards.items()):
         if not shard.in_sync and shard.epoch == 0 and not projection.eligible:
-            projection.refusals.shard(shard.id, "has|have no worker yet", "no worker can receive shards")
+            goal = Goal("assign", "has no worker yet", "have no worker yet")
+            projection.refusals.shard(shard.id, goal, Obstacle("no_target", "no worker can receive shards"))
         elif not shard.in_sync and shard.epoch:
-            projection.refusals.shard(shard.id, "has|have lost every copy", "restart a worker that held a copy")
+            goal = Goal("recover", "has lost every copy", "have lost every copy")
+            projection.refusals.shard(shard.id, goal, Obstacle("no_copy", "restart a worker that held a copy"))
 
 
 def _loads(projection: Projection) -> tuple[LoadChange, ...]:

@@ -23,6 +23,7 @@ from coordinator.common.model.codec import (
     shard_to_proto,
 )
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.common.model.problem import WorkerProblem
 from coordinator.common.runtime.build import build_version
 from coordinator.common.tls.authorization import READERS
 from coordinator.common.tls.certificates import Role
@@ -85,7 +86,7 @@ class ClusterReads:
         discovery = self._master.config.discovery
         view = self._parts.discovery.healthy(discovery.consul.worker_service, state.nodes)
         own_masters = {master.id: master for master in self._master.config.masters}
-        refusals: tuple[str, ...] = ()
+        refusals: tuple[str | WorkerProblem, ...] = ()
         connected: frozenset[str] | None = None
         shard_health: list[cluster_pb2.ShardHealth] = []
         corrupt_copies: tuple[CorruptCopy, ...] = ()
@@ -330,7 +331,7 @@ class ClusterReads:
     async def _plan(self, state: State) -> cluster_pb2.PlanRebalanceResponse:
         plan = await self._parts.driver.planning.dry_run(Planner.plan, state, self._master.clock.wall_ms())
         response = cluster_pb2.PlanRebalanceResponse(
-            refusals=plan.blocked,
+            refusals=[each.text for each in plan.blocked],
             deferred=plan.deferred,
             running_moves=len(state.moves),
             peak_to_average_before=plan.peak_to_average_before,

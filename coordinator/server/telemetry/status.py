@@ -17,6 +17,7 @@ from coordinator.common.model.clock import format_offset
 from coordinator.common.model.formatting import NAMES_SHOWN, format_duration, format_names
 from coordinator.common.model.node import count_copies
 from coordinator.common.model.outliers import MASTER_SYNC_MS_MAX, slow_outliers
+from coordinator.common.model.problem import WorkerProblem
 from coordinator.common.tls.certificates import RENEWAL_WINDOW
 from coordinator.core.control.shards.stats import CorruptCopy
 from coordinator.core.machine.restarts import (
@@ -27,10 +28,10 @@ from coordinator.core.machine.restarts import (
 )
 from coordinator.core.machine.shard_summary import shards_with_problems, summarize_shards
 from coordinator.core.machine.state import State
-from coordinator.core.placement.plan import Plan
+from coordinator.core.placement.plan import Plan, Refusal
 from coordinator.core.raft.protocol.clocks import ADVICE
 from coordinator.core.serving import Problem, server_parts
-from coordinator.server.telemetry.grouping import group_by_cause, is_blocked_repair, merge_replica_loss
+from coordinator.server.telemetry.grouping import explain_replica_loss, group_by_cause
 from coordinator.server.telemetry.machines import machine_problems
 
 ADMISSION_MS = 15_000
@@ -56,7 +57,7 @@ class StatusInputs:
     """Other running clusters that Consul lists under this one's name and services."""
     connected: frozenset[str] | None = None
     """Workers with an open session; None on a follower."""
-    refusals: Sequence[str] = field(default_factory=tuple)
+    refusals: Sequence[str | WorkerProblem] = field(default_factory=tuple)
     """Problems reported by the controllers."""
     plan: Plan = field(default_factory=Plan)
     """The leader's latest placement plan."""
@@ -211,12 +212,10 @@ def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str]
     if not state.cluster_id:
         found = _master_problems(inputs.masters, is_bootstrapped=False)
         return [*found, "the cluster is not initialized yet; the first leader will bootstrap it"], []
-    refusals, replication = [*inputs.refusals, *inputs.plan.blocked], _replication_problems(state)
-    if restart_explains_missing_replicas(state, inputs.now_ms):
-        refusals, replication = [each for each in refusals if not is_blocked_repair(each)], []
+    workers, shortages, blocked = _worker_and_replica_problems(state, inputs)
     critical = [
         *([] if _restarting_masters(inputs) else _master_problems(inputs.masters, is_bootstrapped=True)),
-        *group_by_cause(_disk_problems(state, inputs), state.nodes),
+        *map(str, group_by_cause(_disk_problems(state, inputs))),
         *_overload_problems(state, inputs),
         *_copy_problems(state, inputs.shard_health),
         *_corruption_problems(inputs.corrupt_copies),
@@ -227,14 +226,15 @@ def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str]
     ]
     found = [
         *machine_problems(state, inputs.masters, inputs.now_ms),
-        *group_by_cause(_node_problems(state, inputs), state.nodes),
+        *map(str, workers),
+        *_no_worker_problems(state),
         *(
             f"master {master.id} has no vote yet and is unreachable; start it, or run `clusterctl masters remove "
             f"{master.id}`"
             for master in inputs.masters
             if master.is_standby and master.role == "unreachable"
         ),
-        *replication,
+        *shortages,
         *(problem.text for problem in inputs.diagnosed if not problem.is_critical),
         *_source_problems(state, inputs),
         *_master_disk_problems(inputs),
@@ -246,12 +246,35 @@ def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str]
         *_maintenance_problems(state, inputs),
         *_certificate_problems(state, inputs),
         *_worker_clock_problems(state, inputs),
-        *group_by_cause(refusals, state.nodes),
+        *(each for each in inputs.refusals if isinstance(each, str)),
+        *map(str, group_by_cause(each for each in inputs.refusals if isinstance(each, WorkerProblem))),
+        *map(str, blocked),
         *_replica_problems(state, inputs),
         *_pauses(state),
     ]
-    down = {node.id for node in state.nodes.values() if node.state is NodeState.DOWN}
-    return critical, merge_replica_loss(found, down)
+    return critical, found
+
+
+def _worker_and_replica_problems(
+    state: State, inputs: StatusInputs
+) -> tuple[list[WorkerProblem], list[str], list[Refusal]]:
+    """Return the problems of workers, the shortages of replicas, and the blocked moves.
+
+    Down workers absorb the shortages and the repairs that they block. Without such a repair nothing is merged, because
+    replicas can be missing for other reasons.
+    """
+    workers = group_by_cause(_node_problems(state, inputs))
+    blocked = group_by_cause(inputs.plan.blocked)
+    if restart_explains_missing_replicas(state, inputs.now_ms):
+        return workers, [], [each for each in blocked if not each.adds_copy]
+    shortages = _replication_problems(state)
+    down_ids = {node.id for node in state.nodes.values() if node.state is NodeState.DOWN}
+    down = [each for each in workers if each.code in ("down", "down_with_shards")]
+    repairs = [each for each in blocked if each.adds_copy and down_ids.intersection(each.worker_ids)]
+    if len(down) != 1 or not shortages or not repairs:
+        return workers, shortages, blocked
+    workers[workers.index(down[0])] = explain_replica_loss(down[0], shortages, repairs)
+    return workers, [], [each for each in blocked if each not in repairs]
 
 
 def _master_problems(masters: Sequence[cluster_pb2.Master], *, is_bootstrapped: bool) -> list[str]:
@@ -502,84 +525,91 @@ def _replication_problems(state: State) -> list[str]:
     return found
 
 
-def _disk_problems(state: State, inputs: StatusInputs) -> list[str]:
+def _disk_problems(state: State, inputs: StatusInputs) -> list[WorkerProblem]:
     found = []
     for name, metrics in sorted(inputs.metrics.items()):
         if (count := metrics.unwritable_shards) and name in state.nodes and state.nodes[name].is_serving:
+            code = "unwritable"
             advice = "check its log and whether its disk is full or hung"
             if metrics.disk_percent >= DISK_FULL_PERCENT:
+                code = "disk_full"
                 advice = f"its disk is full ({metrics.disk_percent:.0f}%); add space"
-            found.append(
+            text = (
                 f"worker {name} cannot write to {count} shard{'' if count == 1 else 's'}: {advice}; "
                 "its primaries fail over to writable replicas"
             )
+            found.append(WorkerProblem(code=code, worker_ids=(name,), text=text))
         elif metrics.disk_level:
             refused = "large writes" if metrics.disk_level == 1 else "large writes, and perhaps all new data"
-            found.append(
+            text = (
                 f"the disk of worker {name} is nearly full ({metrics.disk_percent:.0f}%), so its shards refuse "
                 f"{refused}; add space or workers, or delete data"
             )
+            code = "disk_low" if metrics.disk_level == 1 else "disk_very_low"
+            found.append(WorkerProblem(code=code, worker_ids=(name,), text=text))
     return found
 
 
-def _node_problems(state: State, inputs: StatusInputs) -> list[str]:
+def _node_problems(state: State, inputs: StatusInputs) -> list[WorkerProblem]:
     found, restarting = [], restarting_workers(state, inputs.now_ms)
     for node in sorted(state.nodes.values(), key=lambda node: node.id):
         has_shards = not node.is_serving and node.id in summarize_shards(state).holders
         is_away = node.id in restarting and node.state is NodeState.DOWN and not has_shards
         if is_away or _is_being_admitted(node, inputs):
             continue
-        message = _node_problem(node, inputs, has_shards=has_shards)
-        if message:
-            found.append(message)
-    if not any(node.state in (NodeState.ACTIVE, NodeState.DRAINING) for node in state.nodes.values()):
-        found.append("no worker is admitted; start some with `worker-agent --config cluster.toml --id w1`")
-    elif all(node.is_stateless for node in state.nodes.values()):
-        found.append("every worker is stateless, so none can hold user state or queues; start one without --stateless")
+        problem = _node_problem(node, inputs, has_shards=has_shards)
+        if problem:
+            found.append(problem)
     return found
 
 
-def _node_problem(node: Node, inputs: StatusInputs, *, has_shards: bool) -> str:
-    since_s = max(0, inputs.now_ms - node.state_since_ms) / 1_000
+def _no_worker_problems(state: State) -> list[str]:
+    if not any(node.state in (NodeState.ACTIVE, NodeState.DRAINING) for node in state.nodes.values()):
+        return ["no worker is admitted; start some with `worker-agent --config cluster.toml --id w1`"]
+    if all(node.is_stateless for node in state.nodes.values()):
+        return ["every worker is stateless, so none can hold user state or queues; start one without --stateless"]
+    return []
+
+
+def _node_problem(node: Node, inputs: StatusInputs, *, has_shards: bool) -> WorkerProblem | None:
+    def problem(code: str, predicate: str, advice: str = "") -> WorkerProblem:
+        return WorkerProblem(code=code, worker_ids=(node.id,), text=f"worker {node.id} {predicate}", advice=advice)
+
+    def age(since_ms: int) -> str:
+        return format_duration(max(0, inputs.now_ms - since_ms) / 1_000)
+
     if node.is_suspect:
-        silent_s = max(0, inputs.now_ms - node.suspect_since_ms) / 1_000
-        return f"worker {node.id} is suspect: no heartbeat for {format_duration(silent_s)}"
+        return problem("suspect", f"is suspect: no heartbeat for {age(node.suspect_since_ms)}")
     if node.is_slow:
-        slow_s = max(0, inputs.now_ms - node.slow_since_ms) / 1_000
-        return (
-            f"worker {node.id} was taken out of replication {format_duration(slow_s)} ago: {node.slow_reason}; "
-            "it returns by itself once it is fast again"
-        )
+        predicate = f"was taken out of replication {age(node.slow_since_ms)} ago: {node.slow_reason}"
+        return problem("slow", predicate, "it returns by itself once it is fast again")
     metrics = inputs.metrics.get(node.id)
     needs_consul = inputs.uses_discovery and node.awaits_first_admission
+    since = age(node.state_since_ms)
     match node.state:
         case NodeState.DOWN if has_shards:
-            return (
-                f"worker {node.id} has been down for {format_duration(since_s)} and shards depend on it; "
-                f"start it again, or recover the shards in `clusterctl shards list --node {node.id}`"
-            )
+            advice = f"start it again, or recover the shards in `clusterctl shards list --node {node.id}`"
+            return problem("down_with_shards", f"has been down for {since} and shards depend on it", advice)
         case NodeState.DOWN:
-            return (
-                f"worker {node.id} has been down for {format_duration(since_s)}; restart it, or run `clusterctl "
-                f"nodes remove {node.id}`"
-            )
+            advice = f"restart it, or run `clusterctl nodes remove {node.id}`"
+            return problem("down", f"has been down for {since}", advice)
         case NodeState.JOINING if needs_consul and inputs.healthy is None:
-            return f"worker {node.id} is awaiting admission: Consul is unavailable"
+            return problem("no_consul", "is awaiting admission: Consul is unavailable")
         case NodeState.JOINING if needs_consul and metrics and metrics.is_in_maintenance:
-            return f"worker {node.id} is awaiting admission: it is in Consul's maintenance mode; see `consul maint`"
+            predicate = "is awaiting admission: it is in Consul's maintenance mode"
+            return problem("maintenance", predicate, "see `consul maint`")
         case NodeState.JOINING if needs_consul and node.id not in (inputs.healthy or ()):
-            return (
-                f"worker {node.id} is awaiting admission: Consul has not reported it healthy; check that Consul "
-                f"reaches http://{node.http_address}/health, and that the masters' token has service:read and "
-                "node:read"
+            advice = (
+                f"check that Consul reaches http://{node.http_address}/health, and that the masters' token has "
+                "service:read and node:read"
             )
+            return problem("unhealthy", "is awaiting admission: Consul has not reported it healthy", advice)
         case NodeState.JOINING if inputs.connected is not None and node.id not in inputs.connected:
-            age = format_duration(since_s)
-            return f"worker {node.id} registered {age} ago but disconnected before it was admitted"
+            return problem("disconnected", f"registered {since} ago but disconnected before it was admitted")
         case NodeState.JOINING:
-            return f"worker {node.id} has been awaiting admission for {format_duration(since_s)}"
+            return problem("joining", f"has been awaiting admission for {since}")
         case _:
-            return ""
+            return None
 
 
 def _discovery_problems(inputs: StatusInputs) -> list[str]:

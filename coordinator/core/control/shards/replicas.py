@@ -30,6 +30,7 @@ from collections.abc import Callable, Collection, Iterator
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import Monotonic, Shard, WallMs
+from coordinator.common.model.problem import WorkerProblem
 from coordinator.core.control.connectivity import Cut, best_group
 from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, ReplicasReported, Tokens
 from coordinator.core.control.proposals import Proposals
@@ -90,12 +91,16 @@ class ReplicaControl:
         self._recheck_at: Monotonic | None = now
         """When to check again for a responsive successor or an expired wait."""
 
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[WorkerProblem, ...]:
         """Return a warning for each worker whose shards are waiting for a second replica."""
         limit = f"up to {self._hold_s:g} s" if self._hold_s < math.inf else "indefinitely"
         return tuple(
-            f"{name} is the first one back for {count} of its shards, which wait {limit} for a second "
-            f"replica; if {name} was restored from an image, stop it now, and start it after the others"
+            WorkerProblem(
+                code="first_back",
+                worker_ids=(name,),
+                text=f"{name} is the first one back for {count} of its shards, which wait {limit} for a second replica",
+                advice=f"if {name} was restored from an image, stop it now, and start it after the others",
+            )
             for name, count in sorted(Counter(self._held.values()).items())
         )
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 from coordinator.api.v1 import session_pb2
 from coordinator.common.model import Monotonic, Move, MoveKind, MovePhase
+from coordinator.common.model.problem import WorkerProblem
 from coordinator.core.control.timers import earliest
 from coordinator.core.machine.state import State
 from coordinator.core.placement.plan import PlannedMove, copy_sender
@@ -109,17 +110,18 @@ class MoveThrottle:
         self._note_copying(now, names)
         return True
 
-    def problems(self, now: Monotonic) -> tuple[str, ...]:
+    def problems(self, now: Monotonic) -> tuple[WorkerProblem, ...]:
         """Return a warning for each worker that throttles moves while its writes are slow."""
         found = []
-        for name, worker in self._workers.items():
+        for name, worker in sorted(self._workers.items()):
             is_throttling = worker.throttled_at is not None and now < worker.throttled_at + WARNING_S
             if is_throttling and worker.write_ms > LATENCY_MS_MAX:
-                found.append(
+                text = (
                     f"moves on {name} are throttled: writes take {worker.write_ms:.0f} ms, more than "
                     f"{LATENCY_MS_MAX:g} ms; add workers if this persists"
                 )
-        return tuple(sorted(found))
+                found.append(WorkerProblem(code="throttled", worker_ids=(name,), text=text))
+        return tuple(found)
 
     def _worker(self, name: str) -> _Worker:
         if name not in self._workers:

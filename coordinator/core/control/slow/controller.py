@@ -19,6 +19,7 @@ from collections.abc import Callable
 from coordinator.api.v1 import command_pb2, session_pb2
 from coordinator.common.model import Monotonic, Node, Shard, WallMs
 from coordinator.common.model.node import count_copies, machines_of
+from coordinator.common.model.problem import WorkerProblem
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, Tokens
 from coordinator.core.control.proposals import Proposals
@@ -85,15 +86,19 @@ class SlowWorkerControl:
         # An inherited mark needs a check, even if no probe is slow any more.
         self._check_at: Monotonic | None = Monotonic(0) if self._marked_ids else None
 
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[WorkerProblem, ...]:
         """Return a warning for each slow worker that cannot be marked as slow, and so keeps its replicas.
 
         `clusterctl status` reports a marked worker separately.
         """
         why = f"{min(self._marked_ids)} is out already" if self._marked_ids else "its copies are needed"
         return tuple(
-            f"worker {finding.node_id} slows down writes: {finding.reason}; it stays a replica because {why}; "
-            "repair it, or add a worker and drain it"
+            WorkerProblem(
+                code="slow_links" if finding.slow_links else "slow_disk",
+                worker_ids=(finding.node_id,),
+                text=f"worker {finding.node_id} slows down writes: {finding.reason}; it stays a replica because {why}",
+                advice="repair it, or add a worker and drain it",
+            )
             for finding in self._lasting
             if finding.node_id not in self._marked_ids and (self._marked_ids or self._is_needed(finding.node_id))
         )

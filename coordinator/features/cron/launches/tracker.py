@@ -34,6 +34,7 @@ from coordinator.api.v1 import command_pb2, session_pb2
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Monotonic, WallMs
 from coordinator.common.model.formatting import format_names
+from coordinator.common.model.problem import WorkerProblem
 from coordinator.core.control.interface import Action, Tokens
 from coordinator.core.control.proposals import Ended, InFlight
 from coordinator.core.control.timers import Moment, Timers
@@ -127,18 +128,19 @@ class LaunchTracker:
             "missed after its start_deadline_s, so add workers, raise launches_max or spread the jobs with jitter_s",
         )
 
-    def failed_worker_warnings(self) -> list[str]:
+    def failed_worker_warnings(self) -> list[WorkerProblem]:
         """Describe the runs that may be going on although their worker is down."""
         warnings = []
         for node_id, node in sorted(self._state.nodes.items()):
             launches = self._open.of_worker(node_id) if is_gone(node) else ()
             job_ids = {key[0] for key in launches if LAUNCHES.of(self._state)[key].timeout_without_lease_s}
             if job_ids:
-                warnings.append(
+                text = (
                     f"{node_id} is down, and may still be running cron jobs: {format_names(sorted(job_ids))}; they "
                     f"count as running until their timeout_s; start {node_id}, or if it is gone for good, run "
                     f"`clusterctl nodes remove {node_id}`"
                 )
+                warnings.append(WorkerProblem(code="down_with_launches", worker_ids=(node_id,), text=text))
         return warnings
 
     def choose_worker(self, workers: list[str]) -> str:

@@ -33,6 +33,7 @@ from coordinator.api.v1 import command_pb2
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Monotonic, WallMs
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.problem import WorkerProblem
 from coordinator.core.control.interface import (
     Action,
     Applied,
@@ -120,7 +121,7 @@ class CronControl:
         self._has_started = False
         self._was_steady = False
 
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[str | WorkerProblem, ...]:
         """Return the warnings that `clusterctl status` shows for cron."""
         return (*self._launches.backlog_warnings(self._clocks.last.now), *self._launches.failed_worker_warnings())
 

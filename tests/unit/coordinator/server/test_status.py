@@ -14,8 +14,10 @@ from coordinator.cli.serve.readiness import describe_survival
 from coordinator.cli.status import survival_text
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import ClusterSettings, Node, NodeState, Shard, WallMs
+from coordinator.common.model.problem import WorkerProblem
 from coordinator.core.control.shards.stats import CorruptCopy
 from coordinator.core.machine.state import State
+from coordinator.core.placement.plan import Plan, Refusal
 from coordinator.core.placement.planner import Planner
 from coordinator.core.serving import Problem
 from coordinator.features.cron.machine.tables import JOBS
@@ -367,12 +369,14 @@ def test_workers_with_the_same_problem_share_a_line() -> None:
     state = with_node(whole_cluster(), node("new", NodeState.JOINING))
     for number in range(1, 9):
         state = with_node(state, node(f"gpt-{number}", NodeState.DOWN, state_since_ms=NOW - number * 60_000))
-    refusals = ("shard 1 needs 1 more copy: waiting for gpt-1", "shards 2 and 3 need 1 more copy: waiting for gpt-2")
+    refusals = [WorkerProblem(code="throttled", worker_ids=(name,), text=f"{name} is slow") for name in ("w1", "w2")]
+    refusals.append(WorkerProblem(code="cut_off", worker_ids=("w3",), text="w3 is slow"))
     assert problems(state, replace(ALL_WELL, refusals=refusals)) == [
         "8 workers (gpt-1, gpt-2, gpt-3, gpt-4, gpt-5 and 3 more) have this problem: worker gpt-1 has been down for "
         "60 s; restart it, or run `clusterctl nodes remove gpt-1`",
         "worker new has been awaiting admission for 60 s",
-        f"2 workers (gpt-1, gpt-2) have this problem: {refusals[0]}",
+        "2 workers (w1, w2) have this problem: w1 is slow",
+        "w3 is slow",
     ]
 
 
@@ -386,8 +390,8 @@ def test_a_down_worker_and_its_missing_replicas_are_one_problem() -> None:
         "required, found 1; repair: no worker can receive it (w1 is down); restart it, or run "
         "`clusterctl nodes remove w1`"
     ]
-    unrelated = "shard 1 needs 1 more copy: no worker can receive it (w10 is draining)"
-    assert unrelated in problems(state, replace(ALL_WELL, refusals=[unrelated]))
+    unrelated = Refusal(code="add_copy_unavailable", worker_ids=("w10",), text="w10 is draining", adds_copy=True)
+    assert unrelated.text in problems(state, replace(ALL_WELL, plan=Plan(refusals=(unrelated,))))
 
 
 def test_a_clean_stop_is_progress_for_a_minute() -> None:

@@ -269,7 +269,7 @@ def test_target_of_a_stalled_copy_is_avoided() -> None:
     assert scene.advance(0.2) == []
     plan = scene.balance.plan()
     assert plan is not None
-    assert any(f"{lost} stalled during its last copy" in refusal for refusal in plan.refusals), plan.refusals
+    assert any(f"{lost} stalled during its last copy" in refusal for refusal in plan.messages), plan.messages
     assert scene.next_wake is not None
     scene.advance(AVOID_S)
     [start] = [one.command.start_move for one in only(scene.advance(0.2), Propose)]
@@ -286,7 +286,7 @@ def test_plan_blames_an_unreachable_new_worker() -> None:
     assert scene.advance(0.2) == []
     plan = scene.balance.plan()
     assert plan is not None
-    [problem] = set(plan.refusals) - set(plan.deferred)
+    [problem] = set(plan.messages) - set(plan.deferred)
     assert problem.startswith("w3 receives no shards")
     assert "clusterctl status check" in problem
 
@@ -307,7 +307,7 @@ def test_unreadable_shard_does_not_delay_other_repairs() -> None:
     plan = scene.balance.plan()
     assert plan is not None
     why = f"shard {corrupted.id} cannot be repaired: w1 failed to read the data during the last copy"
-    assert any(why in refusal for refusal in plan.refusals), plan.refusals
+    assert any(why in refusal for refusal in plan.messages), plan.messages
     scene.settle(actions)
     [start] = [one.command.start_move for one in only(scene.advance(AVOID_S), Propose)]
     assert (start.shard_id, start.target) == (corrupted.id, "w2")

@@ -138,7 +138,7 @@ def test_refused_job_is_reported_and_not_retried() -> None:
     """A configuration that cannot be applied shows in the leader's problems."""
     scene = Scene(replace(CONFIG, cron=CronSettings(jobs=(replace(LOOP, id="bad name"),))))
     scene.settle(scene.advance())
-    (problem,) = scene.leader.problems()
+    (problem,) = map(str, scene.leader.problems())
     assert "bad name" in problem
     assert operations(scene.advance(10.0)) == []
 

@@ -226,7 +226,7 @@ def test_first_returning_replica_waits_once_for_another() -> None:
     assert scene.is_back("w2") == []
     assert scene.advance(REPLICA_WAIT_S - 1.0) == []
     assert scene.machine.shard(1).in_sync == ("w1", "w2", "w3")
-    assert scene.replicas.problems()[0].startswith("w2 is the first one back for 1 of its shards")
+    assert scene.replicas.problems()[0].text.startswith("w2 is the first one back for 1 of its shards")
     assert operations(scene.settle(scene.advance(1.1))) == ["drop_replica"]
     assert scene.is_back("w2", lagging="w3") == ["drop_replica"]
     assert (scene.machine.shard(1).in_sync, scene.replicas.problems()) == (("w2",), ())

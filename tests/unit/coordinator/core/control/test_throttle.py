@@ -104,8 +104,8 @@ def test_status_explains_why_moves_are_throttled() -> None:
     assert throttle.problems(Monotonic(100.0)) == ()
     assert started(throttle, 100.0, FROM_W1) == [1]
     [problem] = throttle.problems(Monotonic(101.0))
-    assert problem.startswith("moves on w1 are throttled: writes take 312 ms")
-    assert "more than 250 ms" in problem
+    assert problem.text.startswith("moves on w1 are throttled: writes take 312 ms")
+    assert "more than 250 ms" in problem.text
     assert throttle.problems(Monotonic(100.0 + WARNING_S)) == ()
     started(throttle, 110.0, FROM_W1)
     throttle.take("w1", WRITING)

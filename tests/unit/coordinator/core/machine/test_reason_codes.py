@@ -33,7 +33,7 @@ def run_commands(*, version: int, has_codes: bool, merge_reason: str, roll_reaso
     move = {"shard_id": 1, "source": "w2", "target": "w3", "kind": types_pb2.MOVE_KIND_BALANCE, "reason": merge_reason}
     machine.accept(start_move=move | {"expected_epoch": machine.shard(1).epoch} | code(prepares_merge=True))
 
-    ready = {"pool": "gpt", "phase": INSTANCE_PHASE_READY}
+    ready: dict[str, object] = {"pool": "gpt", "phase": INSTANCE_PHASE_READY}
     rows = [ready | {"id": "old"}, ready | {"id": "spare"} | code(reason_code=INSTANCE_REASON_SCALE_IN)]
     machine.accept(update_instances={"pool": {"name": "gpt"} | code(failed_instance_id="new"), "instances": rows})
     machine.accept(replace_instance={"id": "old", "reason": roll_reason} | code(is_rolling=True))

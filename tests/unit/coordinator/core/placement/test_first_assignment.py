@@ -35,7 +35,7 @@ def test_nothing_is_assigned_without_eligible_workers() -> None:
     workers = [worker("w1", state=NodeState.JOINING), worker("w2", state=NodeState.DRAINING)]
     state = cluster([*workers, replace(worker("w3"), suspect_since_ms=NOW_MS)])
     assert PLANNER.assign_initial(state) == []
-    assert PLANNER.plan(state, NOW_MS).refusals == (
+    assert PLANNER.plan(state, NOW_MS).messages == (
         "16 shards (1, 2, 3, 4, 5, ...) have no worker yet: no worker can receive shards",
     )
 
@@ -44,7 +44,7 @@ def test_one_worker_gets_everything_and_a_second_repairs() -> None:
     """With too few workers, shards get the copies that are possible and are repaired when another joins."""
     state = assigned(cluster(named(1)), PLANNER)
     assert {shard.in_sync for shard in state.shards.values()} == {("w1",)}
-    assert PLANNER.plan(state, NOW_MS).refusals == (
+    assert PLANNER.plan(state, NOW_MS).messages == (
         "16 shards (1, 2, 3, 4, 5, ...) need 1 more copy: no worker can receive it, because there is no other worker",
     )
     state = with_node(state, worker("w2"))

@@ -77,7 +77,7 @@ def test_lost_worker_keeps_its_shards_during_the_repair_delay() -> None:
     gone = replace(state.nodes["w3"], state=NodeState.DOWN, state_since_ms=WallMs(NOW_MS - 1_000))
     plan = plan_of(with_node(state, gone))
     assert plan.moves == ()
-    assert plan.refusals == ("shard 1 needs 1 more copy: waiting for w3 to come back, for at most 30 s",)
+    assert plan.messages == ("shard 1 needs 1 more copy: waiting for w3 to come back, for at most 30 s",)
     assert plan.wake_ms == NOW_MS + 29_000
     assert summary(plan_of(with_node(state, gone), NOW_MS + 29_000)) == [(MoveKind.REPAIR, 1, "", "w4")]
 
@@ -107,7 +107,7 @@ def test_repair_does_not_wait_for_a_draining_worker() -> None:
 def test_a_refused_repair_names_every_worker_and_its_state() -> None:
     """If no worker can receive the copy, the refusal gives the reason for each."""
     workers = [worker("w1"), worker("w2", state=NodeState.DRAINING), worker("w3", state=NodeState.DOWN)]
-    assert plan_of(one_shard("w1", workers=workers)).refusals == (
+    assert plan_of(one_shard("w1", workers=workers)).messages == (
         "shard 1 needs 1 more copy: no worker can receive it (w2 is draining, w3 is down)",
     )
 
@@ -117,7 +117,7 @@ def test_a_shard_whose_only_copy_is_away_waits() -> None:
     workers = [worker("w1", state=NodeState.DOWN), worker("w2"), worker("w3")]
     plan = plan_of(one_shard("w1", workers=workers))
     assert plan.moves == ()
-    assert plan.refusals == ("shard 1 needs 1 more copy: the only copy to read from is on w1, which is down",)
+    assert plan.messages == ("shard 1 needs 1 more copy: the only copy to read from is on w1, which is down",)
 
 
 def test_repairs_begin_with_the_fewest_copies() -> None:
@@ -229,7 +229,7 @@ def test_a_small_zone_is_not_overrun() -> None:
         move for move in plan.moves if move.kind is MoveKind.ZONE and move.target == "w0" and loads(state)["w0"] >= 40
     ]
     settled, _ = settle(state, PLANNER, SETTINGS)
-    assert any("have two copies in zone b" in text for text in plan_of(settled).refusals)
+    assert any("have two copies in zone b" in text for text in plan_of(settled).messages)
 
 
 # Balance
@@ -286,7 +286,7 @@ def test_a_shard_that_moved_lately_stays() -> None:
     plan = plan_of(state)
     assert plan.moves == ()
     waiting = "4 workers (w1, w2, w3, w4) are outside their load bounds: 8 shards moved less than 60 s ago"
-    assert plan.refusals == plan.deferred == (waiting,)
+    assert plan.messages == plan.deferred == (waiting,)
     assert plan.wake_ms == NOW_MS + 50_000
     assert plan_of(state, NOW_MS + 50_000).moves
     assert plan_of(with_node(state, drained(state.nodes["w1"]))).moves

@@ -25,7 +25,7 @@ def test_a_stateless_worker_gets_no_shards() -> None:
     driver.assign(1, "w1")
     plan = planner.plan(decode_snapshot(encode_snapshot(driver.state)), driver.time_ms)
     assert not plan.moves
-    assert "s1 is stateless" in plan.refusals[0]
+    assert "s1 is stateless" in plan.messages[0]
 
 
 def test_a_worker_restarted_as_stateless_hands_over_its_shards() -> None:

@@ -109,7 +109,7 @@ def test_nothing_overlaps_a_run_that_may_outlast_its_lease(overlap: OverlapPolic
     harness.advance(OUTLASTED_S - 1)
     assert len(harness.orders) == 1
     assert harness.control is not None
-    assert "w1 is down, and may still be running cron jobs: tick" in harness.control.problems()[0]
+    assert "w1 is down, and may still be running cron jobs: tick" in str(harness.control.problems()[0])
     harness.advance(61)
     assert harness.launch(60).state is LaunchState.LOST
     assert harness.orders[1].node_id == "w2"

@@ -24,7 +24,7 @@ def test_a_burst_waits_at_the_leader() -> None:
     harness.advance(2)
     assert len(harness.orders) == 4
     assert harness.control is not None
-    [warning] = harness.control.problems()
+    [warning] = map(str, harness.control.problems())
     assert warning.startswith(f"cron backlog: {count - 4} launches are waiting for a worker slot, the oldest for 2 s")
     for number in range(count):
         harness.finish(harness.orders[number])

@@ -165,7 +165,7 @@ def test_a_few_slow_calls_are_a_warning_until_they_time_out(pool: ModelPool, has
         pool.call()
     pool.pass_time(130)
     assert pool.holding() == ["provider_slow"]
-    timeout = ModelError("the request to the model endpoint at llm.example failed: Request timed out.")
+    timeout = ModelError.of_provider("the request to the model endpoint at llm.example failed: Request timed out")
     pool.calls.__exit__(ModelError, timeout, None)
     for _ in range(3):
         pool.calls.enter_context(health.watch_request("llm.example"))
