@@ -35,8 +35,9 @@ def run_commands(*, version: int, has_codes: bool, merge_reason: str, roll_reaso
 
     ready: dict[str, object] = {"pool": "gpt", "phase": INSTANCE_PHASE_READY}
     rows = [ready | {"id": "old"}, ready | {"id": "spare"} | code(reason_code=INSTANCE_REASON_SCALE_IN)]
-    machine.accept(update_instances={"pool": {"name": "gpt"} | code(failed_instance_id="new"), "instances": rows})
-    machine.accept(replace_instance={"id": "old", "reason": roll_reason} | code(is_rolling=True))
+    pool: dict[str, object] = {"name": "gpt", **code(failed_instance_id="new")}
+    machine.accept(update_instances={"pool": pool, "instances": rows})
+    machine.accept(replace_instance={"id": "old", "reason": roll_reason, **code(is_rolling=True)})
 
     machine.accept(apply_job={"spec": JOB})
     machine.accept(commit_launch=TRIGGER)
