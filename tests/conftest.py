@@ -42,6 +42,7 @@ settings.load_profile("untimed")
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--ports", default="1/1", metavar="K/N", help="use only the Kth of N parts of the port range")
     parser.addoption("--durations-file", metavar="PATH", help="append each test's seconds, CPU seconds and name")
+    parser.addoption("--rewrite", action="store_true", help="record the output of the scripts in tests/sim/scripts")
 
 
 def pytest_configure(config: pytest.Config) -> None:
