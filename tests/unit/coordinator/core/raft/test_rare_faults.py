@@ -1,0 +1,137 @@
+"""Raft with files, messages and callers that no healthy cluster produces."""
+
+from __future__ import annotations
+
+import zlib
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from coordinator.common.model.errors import ConfigError, CorruptData, InvalidRequest
+from coordinator.core.raft import ApplyFailed
+from coordinator.core.raft.protocol import engine
+from coordinator.core.raft.protocol.append_rules import adjust_append
+from coordinator.core.raft.protocol.entry import COMMAND_BYTES_MAX, NO_OP
+from coordinator.core.raft.protocol.proposals import check_size
+from coordinator.core.raft.stats import RECENT_S, RECENT_SYNCS, RecentSyncs
+from coordinator.core.raft.storage.files import SNAPSHOT_NAME
+from coordinator.core.raft.storage.identity import DiskIdentity
+from coordinator.core.raft.storage.recovery import recover_state
+from coordinator.core.raft.storage.segment import RECORD_HEADER, Segment, has_later_record, segment_name
+from coordinator.core.raft.storage.vote import VOTE_NAME
+from coordinator.core.raft.transport.address import parse_address
+from coordinator.core.raft.transport.frames import ProtocolViolation
+from tests.support.raft.network import network
+from tests.unit.coordinator.core.raft.test_journal import entries, fill, open_journal
+
+
+def record(index: int, payload: bytes = b"\x00command") -> bytes:
+    """Return a journal record with a valid checksum."""
+    checked = RECORD_HEADER.pack(0, len(payload), index, 1)[4:] + payload
+    return zlib.crc32(checked).to_bytes(4, "big") + checked
+
+
+# Files
+
+
+def test_a_segment_that_a_crash_left_empty_is_removed(tmp_path: Path) -> None:
+    fill(tmp_path, 20)
+    unfinished = tmp_path / segment_name(21)
+    unfinished.touch()
+    with closing(open_journal(tmp_path)) as journal:
+        assert journal[:] == list(entries(1, 20))
+    assert not unfinished.exists()
+
+
+def test_an_empty_segment_before_others_is_corruption(tmp_path: Path) -> None:
+    fill(tmp_path, 20)[0].write_bytes(b"")
+    with pytest.raises(CorruptData, match="truncated header"):
+        open_journal(tmp_path)
+
+
+def test_an_intact_record_in_the_wrong_place_is_corruption(tmp_path: Path) -> None:
+    with fill(tmp_path, 20)[-1].open("ab") as segment:
+        segment.write(record(30))
+    with pytest.raises(CorruptData, match="found entry 30, expected 21"):
+        open_journal(tmp_path)
+
+
+def test_only_a_whole_record_proves_that_the_log_went_on(tmp_path: Path) -> None:
+    """The payload of a torn record may contain the next index by chance."""
+    segment = Segment(tmp_path / segment_name(1), 1)
+    torn = bytes(segment.size_bytes) + record(1)[: RECORD_HEADER.size] + b"\xff" * 8
+    next_index = (2).to_bytes(8, "big")
+    assert not has_later_record(segment, torn + next_index)
+    assert not has_later_record(segment, torn + next_index + b"\xff" * 40)
+    assert has_later_record(segment, torn + next_index + b"\xff" * 40 + record(2))
+
+
+def test_no_state_is_recovered_without_the_start_of_the_log(tmp_path: Path) -> None:
+    fill(tmp_path, 20)[0].unlink()
+    with pytest.raises(CorruptData, match="no snapshot before it"):
+        recover_state(tmp_path)
+
+
+def test_no_state_is_recovered_with_a_corrupt_vote_file(tmp_path: Path) -> None:
+    fill(tmp_path, 1)
+    (tmp_path / VOTE_NAME).write_text("{}")
+    with pytest.raises(CorruptData, match="corrupt vote file"):
+        recover_state(tmp_path)
+
+
+def test_a_voter_keeps_its_first_masters_when_the_configuration_follows_a_change(tmp_path: Path) -> None:
+    identity = DiskIdentity(tmp_path)
+    identity.set_masters(["m1", "m2", "m3"])
+    identity.become_voter(1)
+    identity.set_masters(["m1", "m2", "m4"], have_changed=True)
+    assert identity.masters == ["m1", "m2", "m3"]
+
+
+def test_a_large_log_is_compacted_before_it_has_many_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with network(tmp_path) as net:
+        leader = net.elect()
+        for number in range(5):
+            net.commit(leader, f"entry {number}")
+        assert not list(tmp_path.rglob(SNAPSHOT_NAME))
+        monkeypatch.setattr(engine, "LOG_BYTES_MAX", 10)
+        net.run(lambda: list(tmp_path.rglob(SNAPSHOT_NAME)))
+
+
+# Messages and entries
+
+
+def test_entries_with_a_gap_are_a_protocol_violation(tmp_path: Path) -> None:
+    message = {"term": 1, "prevLogIdx": 1, "entries": [(NO_OP, 3, 1)]}
+    with closing(open_journal(tmp_path)) as journal, pytest.raises(ProtocolViolation, match="expected 2"):
+        adjust_append(message, journal, commit_index=1, leader_id="m2")
+
+
+def test_an_entry_of_an_unknown_type_is_neither_forwarded_nor_applied(tmp_path: Path) -> None:
+    with network(tmp_path) as net:
+        leader = net.masters[net.elect()]
+        assert leader.admit(b"\x7f", is_forwarded=True) is None
+        with pytest.raises(ApplyFailed, match="invalid entry"):
+            leader.apply(b"\x7f")
+
+
+# Callers
+
+
+def test_a_command_that_is_too_large_is_refused() -> None:
+    with pytest.raises(InvalidRequest, match=f"at most {COMMAND_BYTES_MAX}"):
+        check_size(COMMAND_BYTES_MAX + 1)
+
+
+def test_a_peer_address_needs_a_port() -> None:
+    with pytest.raises(ConfigError, match="is not host:port"):
+        parse_address("m1", "example.com")
+
+
+def test_only_enough_recent_syncs_have_a_median() -> None:
+    syncs = RecentSyncs()
+    for _ in range(RECENT_SYNCS):
+        assert syncs.median_ms(now_s=1.0) == 0
+        syncs.observe(started_s=0.5, ended_s=1.0)
+    assert syncs.median_ms(now_s=1.0) == 500
+    assert syncs.median_ms(now_s=2.0 + RECENT_S) == 0
