@@ -157,13 +157,10 @@ class Draft:
         before = self.moves.get(move.id)
         if before is None or before.phase is not move.phase:
             move = replace(move, phase_since_ms=self.time_ms)
-        if move == before:
-            return
         if move.has_ended:
-            if before is not None:
-                self.moves = self.moves.delete(move.id)
-                for shard_id in move.shard_ids:
-                    self.move_of_shard = self.move_of_shard.delete(shard_id)
+            self.moves = self.moves.delete(move.id)
+            for shard_id in move.shard_ids:
+                self.move_of_shard = self.move_of_shard.delete(shard_id)
             self.ended_moves = self.ended_moves.set(move.id, move)
             if len(self.ended_moves) > ENDED_MOVES_KEPT:
                 self.ended_moves = self.ended_moves.delete(min(self.ended_moves))

@@ -140,7 +140,7 @@ class DrainCheck(NamedTuple):
 class Goal(NamedTuple):
     """What the planner wants for a shard."""
 
-    code: Literal["assign", "recover", "serve", "repair", "add_copy", "drain", "spread"]
+    code: Literal["assign", "serve", "repair", "add_copy", "drain", "spread"]
     of_one: str
     """The predicate for one shard, such as "needs 1 more copy"."""
     of_many: str
@@ -248,8 +248,7 @@ class _Budget:
         self._repairs = _Running()
         self._share = 0.0
         for move in state.moves.values():
-            if not move.has_ended:
-                self._count_running(state, move)
+            self._count_running(state, move)
 
     def _count_running(self, state: State, move: Move) -> None:
         shard = state.shards.get(move.shard_id)

@@ -206,9 +206,6 @@ def _refuse_unassigned(projection: Projection) -> None:
         if not shard.in_sync and shard.epoch == 0 and not projection.eligible:
             goal = Goal("assign", "has no worker yet", "have no worker yet")
             projection.refusals.shard(shard.id, goal, Obstacle("no_target", "no worker can receive shards"))
-        elif not shard.in_sync and shard.epoch:
-            goal = Goal("recover", "has lost every copy", "have lost every copy")
-            projection.refusals.shard(shard.id, goal, Obstacle("no_copy", "restart a worker that held a copy"))
 
 
 def _loads(projection: Projection) -> tuple[LoadChange, ...]:

@@ -126,9 +126,7 @@ class Projection:
         self.load_before, self.primaries_before = Counter(replicas), Counter(primaries)
         self.load, self.primaries = replicas, primaries
         for _, move in sorted(self.state.moves.items()):
-            shard_of_move = self.state.shards.get(move.shard_id)
-            if shard_of_move is not None and shard_of_move.in_sync and not move.has_ended:
-                self._apply_running(shard_of_move, move)
+            self._apply_running(self.state.shards[move.shard_id], move)
 
     def _apply_running(self, shard: Shard, move: Move) -> None:
         """Apply the eventual effect of a running move."""

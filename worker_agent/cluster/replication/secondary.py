@@ -384,7 +384,7 @@ class SecondaryRole:
         self._update_freshness()
         self._compare_digests()
         if self._probe_us is not None:
-            self._send_position()
+            self._send_position(self._probe_us)
         elif self._owes_ack and core.is_epoch_durable and not disk.pending(TruncateLog):
             self._owes_ack = False
             self._acknowledge(now)
@@ -434,17 +434,15 @@ class SecondaryRole:
             if self._disk.position.applied >= committed:
                 self.fresh_at, self._fresh_next = at, None
 
-    def _send_position(self) -> None:
+    def _send_position(self, probe_us: int) -> None:
         """Send the replica's position once no store operation is pending."""
         core, disk = self._core, self._disk
         if disk.operations or self._pending or not disk.is_tail_known or not core.is_epoch_durable:
-            return
-        if not self._primary_id or self._probe_us is None:
             return
         position = disk.position
         self._cursor = None if position.is_complete else position.copy_cursor
         self._may_restart_copy = True
         message = core.message(core.epoch_seen)
-        message.position.CopyFrom(position_to_proto(position, self._probe_us))
+        message.position.CopyFrom(position_to_proto(position, probe_us))
         self._probe_us = None
         core.send(self._primary_id, message, is_response=True)
