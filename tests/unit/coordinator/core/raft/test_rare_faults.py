@@ -5,25 +5,33 @@ from __future__ import annotations
 import zlib
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from pysyncobj.node import Node
 
 from coordinator.common.model.errors import ConfigError, CorruptData, InvalidRequest
 from coordinator.core.raft import ApplyFailed
+from coordinator.core.raft.interface import Listeners
 from coordinator.core.raft.protocol import engine
 from coordinator.core.raft.protocol.append_rules import adjust_append
 from coordinator.core.raft.protocol.entry import COMMAND_BYTES_MAX, NO_OP
 from coordinator.core.raft.protocol.proposals import check_size
+from coordinator.core.raft.protocol.voters import VoterStatus
 from coordinator.core.raft.stats import RECENT_S, RECENT_SYNCS, RecentSyncs
-from coordinator.core.raft.storage.files import SNAPSHOT_NAME
+from coordinator.core.raft.storage import snapshot
+from coordinator.core.raft.storage.files import PREVIOUS_NAME, SNAPSHOT_NAME
 from coordinator.core.raft.storage.identity import DiskIdentity
 from coordinator.core.raft.storage.recovery import recover_state
 from coordinator.core.raft.storage.segment import RECORD_HEADER, Segment, has_later_record, segment_name
+from coordinator.core.raft.storage.snapshot import encode_file
 from coordinator.core.raft.storage.vote import VOTE_NAME
 from coordinator.core.raft.transport.address import parse_address
 from coordinator.core.raft.transport.frames import ProtocolViolation
-from tests.support.raft.network import network
+from tests.support.raft.machine import MACHINE
+from tests.support.raft.network import InlineExecutor, network
 from tests.unit.coordinator.core.raft.test_journal import entries, fill, open_journal
+from tests.unit.coordinator.core.raft.test_snapshot import make_store, snapshot_at
 
 
 def record(index: int, payload: bytes = b"\x00command") -> bytes:
@@ -80,6 +88,19 @@ def test_no_state_is_recovered_with_a_corrupt_vote_file(tmp_path: Path) -> None:
         recover_state(tmp_path)
 
 
+def test_a_corrupt_previous_snapshot_is_deleted(tmp_path: Path) -> None:
+    (tmp_path / SNAPSHOT_NAME).write_bytes(encode_file(snapshot_at(5), MACHINE.encode))
+    (tmp_path / PREVIOUS_NAME).write_bytes(b"rot")
+    assert make_store(tmp_path, InlineExecutor()).load(lambda *_: True) == snapshot_at(5)
+    assert not (tmp_path / PREVIOUS_NAME).exists()
+
+
+def test_a_snapshot_without_its_entries_is_corruption() -> None:
+    empty = snapshot._HEADER.pack(snapshot._MAGIC, snapshot._VERSION, 0, zlib.crc32(b""))
+    with pytest.raises(CorruptData, match="truncated log entries"):
+        snapshot.decode_file(empty, "snapshot")
+
+
 def test_a_voter_keeps_its_first_masters_when_the_configuration_follows_a_change(tmp_path: Path) -> None:
     identity = DiskIdentity(tmp_path)
     identity.set_masters(["m1", "m2", "m3"])
@@ -115,7 +136,26 @@ def test_an_entry_of_an_unknown_type_is_neither_forwarded_nor_applied(tmp_path: 
             leader.apply(b"\x7f")
 
 
+def test_a_master_whose_disk_does_not_vote_takes_no_leadership(tmp_path: Path) -> None:
+    with network(tmp_path) as net:
+        leader = net.elect()
+        name = next(each for each in net.ids if each != leader)
+        net.stop(name)
+        learner = net.start(name, VoterStatus(net.ids, "new disk", is_voter=False))
+        net.run(lambda: learner.leader_id == leader)
+        term = learner.term
+        learner.receive(Node(leader), {"type": "timeout_now", "term": term})
+        net.turn()
+        assert (learner.term, net.leader()) == (term, leader)
+
+
 # Callers
+
+
+def test_a_listener_that_fails_does_not_stop_the_others() -> None:
+    later = Mock()
+    Listeners(leadership=[Mock(side_effect=KeyError), later]).leadership_changed(True, 3)
+    later.assert_called_once_with(True, 3)
 
 
 def test_a_command_that_is_too_large_is_refused() -> None:
