@@ -20,6 +20,9 @@ from coordinator.common.runtime.ticks import Activity
 from coordinator.common.tls import audit
 from worker_agent.cluster.assembly import ClusterParts
 from worker_agent.cluster.context import WorkerContext, find_shard_workers
+from worker_agent.cluster.load.sampler import LoadSampler
+from worker_agent.cluster.load.shard_rates import ShardRates
+from worker_agent.cluster.load.utilization import AppLoad
 from worker_agent.cluster.telemetry.health import (
     WorkerStatus,
     health_document,
@@ -35,9 +38,6 @@ from worker_agent.cluster.telemetry.speed import SpeedProbes
 from worker_agent.readiness import Readiness
 from worker_agent.server import WorkerServer
 from worker_agent.tasks.assembly import TaskParts
-from worker_agent.tasks.load.sampler import LoadSampler
-from worker_agent.tasks.load.shard_rates import ShardRates
-from worker_agent.tasks.load.utilization import AppLoad
 
 STATS_INTERVAL_S = 2.0
 """Interval between shard statistics reports to the leader. An idle worker reports less often."""

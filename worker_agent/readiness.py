@@ -15,7 +15,7 @@ from typing import Any
 from coordinator.api import records
 from coordinator.client import AsyncClusterClient
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.features.tasks.balancing.health import combine, verdict_for
+from coordinator.common.runtime.health import combine, verdict_for
 from worker_agent.cluster.telemetry.health import WorkerStatus
 
 CHECK_INTERVAL_S_MIN = 1.0

@@ -11,7 +11,7 @@ import click
 
 from coordinator.api.v1.backup_pb2 import BackupDestination
 from coordinator.common.config.loader import MissingConfigFile, find_daemon_config, load, read_text
-from coordinator.common.config.scaling import ShardScalingSettings, describe_unknown_pool
+from coordinator.common.config.sections.scaling import ShardScalingSettings, describe_unknown_pool
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Group, Session, pass_session

@@ -16,6 +16,7 @@ import yaml
 
 from coordinator.common.config.addresses import check_address, is_loopback, join_address
 from coordinator.common.config.loader import load, render, validate
+from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.config.settings import (
     ClusterConfig,
     PlacementSettings,
@@ -28,7 +29,6 @@ from coordinator.common.model.errors import ConfigError, InvalidRequest
 from coordinator.common.runtime.files import make_private_directory, write_durably
 from coordinator.common.tls.certificates import Role, ca_files, leaf_files
 from coordinator.common.tls.provision import OPERATOR, ensure, issue_worker
-from coordinator.features.tasks.settings import TaskSettings
 from coordinator.local.machine import MASTER_PORTS, master_at
 
 REPLICAS = 3

@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from coordinator.api import records
+from coordinator.common.config.sections.health import HealthSettings
 from coordinator.common.console.formatting import NOTHING
-from coordinator.features.tasks.balancing.health import layers
-from coordinator.features.tasks.balancing.settings import HealthSettings
+from coordinator.common.runtime.health import layers
 
 LAYERS = [layer.name for layer in layers(HealthSettings())]
 CHECK_LABELS = {"healthy": "ok", "starting": "pending", "degraded": "failed", "unhealthy": "failed"}

@@ -18,8 +18,8 @@ from coordinator.api import records
 from coordinator.api.conversion import from_proto
 from coordinator.common.config.settings import ClusterConfig, PlacementSettings, SessionSettings
 from coordinator.common.model import key_hash
+from coordinator.common.model.cron import CatchUpPolicy, CronJobSpec, OverlapPolicy
 from coordinator.features.cron.codec import job_spec_to_proto
-from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy
 from coordinator.local.app import EXAMPLE_APP
 from coordinator.local.conversations import USER_NAMES, USERS, Questions, converse_during
 from coordinator.local.errors import LocalError

@@ -20,15 +20,15 @@ from typing import Self, TypeVar
 from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import render
+from coordinator.common.config.sections.backup import BackupSettings
+from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.config.settings import ClusterConfig, DiscoverySettings, MasterSettings, WorkerSettings
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.files import write_durably
+from coordinator.common.runtime.stopping import announce_stop
 from coordinator.common.tls.credentials import PLAINTEXT, Credentials, client_credentials
 from coordinator.common.tls.provision import OPERATOR, ensure_cluster
-from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.scaling.provisioning.provisioners.local import stop_instances
-from coordinator.features.scaling.provisioning.stopping import announce_stop
-from coordinator.features.tasks.settings import TaskSettings
 from coordinator.local.daemons import STOP_TIMEOUT_S, Daemon
 from coordinator.local.ports import free_ports
 

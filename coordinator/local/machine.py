@@ -19,11 +19,11 @@ from coordinator.common.config.addresses import is_loopback, join_address, split
 from coordinator.common.config.env_file import read_env_file, with_variables
 from coordinator.common.config.loader import CONFIG_NAME, master_settings, parse, render, validate, worker_settings
 from coordinator.common.config.sdk import LlmSettings
+from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.config.settings import ClusterConfig, MasterSettings, PlacementSettings, WorkerSettings
 from coordinator.common.runtime.accounts import check_access, check_owner
 from coordinator.common.runtime.data_format import DAEMON_FILES, check_formats
 from coordinator.common.runtime.files import make_private_directory, read_if_exists, write_durably
-from coordinator.features.tasks.settings import TaskSettings
 from coordinator.local.daemons import Daemon, Process
 from coordinator.local.errors import LocalError
 from coordinator.local.local_cluster import LocalCluster

@@ -18,6 +18,7 @@ from pathlib import Path
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import LOOPBACK, split_address
 from coordinator.common.config.loader import CONFIG_NAME
+from coordinator.common.config.sections.backup import BackupSettings
 from coordinator.common.config.settings import (
     ClusterConfig,
     DiscoverySettings,
@@ -26,11 +27,10 @@ from coordinator.common.config.settings import (
     WorkerSettings,
 )
 from coordinator.common.console.output import join_lines
+from coordinator.common.model.cron import PRIORITY_CLASSES, CronJobSpec
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.accounts import check_access
 from coordinator.common.runtime.files import write_durably
-from coordinator.features.backups.settings import BackupSettings
-from coordinator.features.cron.model import PRIORITY_CLASSES, CronJobSpec
 from coordinator.features.quotas.policy import DEV_PROFILE
 from coordinator.local.daemons import running_with
 from coordinator.local.errors import LocalError

@@ -30,7 +30,7 @@ from coordinator.common.runtime.files import named_working_directory
 from coordinator.common.runtime.heap import collect_when_due, shorten_collections
 from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.common.runtime.reload import Reloader
-from coordinator.features.scaling.provisioning.stopping import withdraw_stop
+from coordinator.common.runtime.stopping import withdraw_stop
 
 _log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from coordinator.common.runtime.files import make_private_directory, replace_file
-from coordinator.features.scaling.provisioning.local_instance import WORKER_PREFIX, listening_options
+from coordinator.features.auth.enrolment.local_instance import WORKER_PREFIX, listening_options
 from coordinator.features.scaling.provisioning.provisioners.interface import ProvisionerError
 from coordinator.features.scaling.provisioning.provisioners.local import ARGUMENTS, LocalProvisioner
 from coordinator.windows.model import ACCOUNTS, LOG_NAME, Service

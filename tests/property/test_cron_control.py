@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import WallMs
 from coordinator.common.model.codec import settings_to_proto
+from coordinator.common.model.cron import CatchUpPolicy, CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
 from coordinator.core.machine.state import Change
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged
-from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
 from tests.support.drivers.cron import START_MS, CronHarness, every_second, report_of
 from tests.support.examples import examples
 

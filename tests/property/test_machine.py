@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.model import WallMs
+from coordinator.common.model.cron import LaunchState
 from coordinator.core.machine.machine import apply
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.core.machine.state import State
 from coordinator.core.machine.validate import validate, validate_step
 from coordinator.features.cron.machine.tables import LAUNCH_TIMES, LAUNCHES, LaunchChanged
-from coordinator.features.cron.model import LaunchState
 from tests.support.drivers.machine import START_MS
 from tests.support.examples import examples
 

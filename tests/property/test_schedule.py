@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.common.model import WallMs
-from coordinator.features.cron.schedule.parser import Schedule
+from coordinator.common.schedule.parser import Schedule
 from tests.support.examples import examples
 
 MINUTE_MS = 60_000

@@ -19,8 +19,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from coordinator.common.model import WallMs
-from coordinator.features.cron.schedule.daylight_saving import clock_note
-from coordinator.features.cron.schedule.parser import Schedule
+from coordinator.common.schedule.daylight_saving import clock_note
+from coordinator.common.schedule.parser import Schedule
 from tests.support.schedule_oracle import Walk, changes_of, read
 
 YEARS = (2024, 2030)

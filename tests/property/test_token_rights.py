@@ -28,13 +28,13 @@ from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition
 from coordinator.api.v1.thread_pb2 import Thread
 from coordinator.api.v1.token_types_pb2 import RevokeToken
 from coordinator.apps.threads import model as threads
+from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model import SystemClock, WallMs
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Unauthenticated
 from coordinator.common.model.options import DAY_S
 from coordinator.features.auth.tokens.machine import revoke_token
 from coordinator.features.auth.tokens.user_tokens import ALGORITHM, _signing_key, public_key
 from coordinator.features.tasks.model import parse_priority
-from coordinator.features.tasks.settings import TaskSettings
 from coordinator.features.tasks.waits import admits, sender_rules
 from tests.support.fakes.tokens import Tokens
 from tests.support.virtual_time import skipping_waits

@@ -10,13 +10,13 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.v1 import command_pb2
+from coordinator.common.config.sections.cron import CronSettings
 from coordinator.common.config.settings import ClusterConfig, PlacementSettings, SessionSettings
 from coordinator.common.model import NodeState
+from coordinator.common.model.cron import CronJobSpec, LaunchState
 from coordinator.core.control.shards import moves
 from coordinator.core.placement import ring
 from coordinator.features.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES
-from coordinator.features.cron.model import CronJobSpec, LaunchState
-from coordinator.features.cron.settings import CronSettings
 from tests.sim.control.world import Faults, World
 from tests.sim.seeds import tiered
 

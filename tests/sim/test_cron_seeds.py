@@ -17,15 +17,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from coordinator.core.control import interface
-from coordinator.core.machine.draft import Draft
-from coordinator.features.cron.actions import SendLaunch
-from coordinator.features.cron.launches import tracked_attempt as launch_watch
-from coordinator.features.cron.launches import tracker
-from coordinator.features.cron.machine import jobs as machine_cron
-from coordinator.features.cron.machine import pause
-from coordinator.features.cron.machine.tables import JOBS, put_job
-from coordinator.features.cron.model import (
+from coordinator.common.model.cron import (
     CatchUpPolicy,
     CronJob,
     CronJobSpec,
@@ -34,6 +26,14 @@ from coordinator.features.cron.model import (
     OverlapPolicy,
     RetryPolicy,
 )
+from coordinator.core.control import interface
+from coordinator.core.machine.draft import Draft
+from coordinator.features.cron.actions import SendLaunch
+from coordinator.features.cron.launches import tracked_attempt as launch_watch
+from coordinator.features.cron.launches import tracker
+from coordinator.features.cron.machine import jobs as machine_cron
+from coordinator.features.cron.machine import pause
+from coordinator.features.cron.machine.tables import JOBS, put_job
 from tests.sim.cron import worker
 from tests.sim.cron.faults import LEADER_MOMENTS, WORKER_MOMENTS, Plan, run_seed
 from tests.sim.cron.leader import Leader

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from coordinator.common.config.sections.cron import CronSettings
 from coordinator.common.model import Monotonic
 from coordinator.core.control.interface import Applied, Tokens
 from coordinator.core.control.shards.reports import Reports
 from coordinator.core.control.slow.controller import SlowWorkerControl
-from coordinator.features.cron.settings import CronSettings
 from tests.sim.control.world import World
 from tests.sim.test_control_sim import CONFIG, short_moves, start_cluster  # noqa: F401 (a fixture)
 

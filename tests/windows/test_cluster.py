@@ -12,7 +12,7 @@ import win32service
 
 from coordinator.cli.main import run
 from coordinator.client import ClusterClient
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.local.app import EXAMPLE_APP
 from coordinator.local.local_cluster import LocalCluster

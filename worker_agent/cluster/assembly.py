@@ -49,10 +49,10 @@ from worker_agent.cluster.shards.context import replica_settings
 from worker_agent.cluster.shards.host import Shards
 from worker_agent.cluster.shards.upkeep import DiskUpkeep
 from worker_agent.cluster.state.interface import HostedShard
-from worker_agent.cluster.state.jobless_loops import JoblessLoops
 from worker_agent.cluster.state.service import StateService
 from worker_agent.cluster.state.upkeep import Upkeep
 from worker_agent.common.link.server import LinkServer
+from worker_agent.tasks.jobless_loops import JoblessLoops
 
 STORES_DIRECTORY = "shards"
 

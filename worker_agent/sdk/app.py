@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypedDict,
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6, PipelineDefinition, TaskDefinition, TaskTraits
 from coordinator.apps.connections.model import POOL as CONNECTIONS_POOL
 from coordinator.common.model.options import DAY_S, check_id
-from coordinator.features.cron.schedule.parser import schedule_error
+from coordinator.common.schedule.parser import schedule_error
 from coordinator.features.tasks import model
 from coordinator.features.tasks.notices import NoticeKind, parse_notices
 from worker_agent.common.protocol.webhooks import Reply

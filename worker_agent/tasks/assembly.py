@@ -25,11 +25,11 @@ from coordinator.features.auth.tokens.verifier import TokenVerifier
 from worker_agent.cluster.assembly import ClusterParts, TaskHooks
 from worker_agent.cluster.blobs.service import BlobService
 from worker_agent.cluster.context import WorkerContext
+from worker_agent.cluster.load.sampler import LoadSampler
 from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.common.process.confinement.plan import app_directory
 from worker_agent.common.process.stop_barrier import StopBarrier, wait_for_instances
 from worker_agent.common.protocol.settings import SdkSettings
-from worker_agent.tasks.load.sampler import LoadSampler
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.retention import released_holders
 from worker_agent.tasks.quotas.service import QuotaService

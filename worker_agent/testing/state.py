@@ -15,11 +15,11 @@ from typing import Any, cast
 from coordinator.api.v1.blob_pb2 import BlobHead
 from coordinator.api.v1.state_pb2 import LogChange, LogRange, Mutation, WriteRequest
 from coordinator.common.config.settings import StateSettings
+from coordinator.common.model.blob_layout import HEAD
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.model.log_rows import read_page
 from coordinator.common.model.logs import LOG_MARKER, PAGE_ENTRIES_MAX
 from coordinator.features.blobs import transfer
-from coordinator.features.blobs.layout import HEAD
 from coordinator.features.blobs.reference import NAME_PREFIX, parse_reference
 from worker_agent.cluster.state import writes
 from worker_agent.cluster.storage.interface import Reader

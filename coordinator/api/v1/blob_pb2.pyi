@@ -483,7 +483,7 @@ Global___ListStoredBlobsResponse: _TypeAlias = ListStoredBlobsResponse  # noqa: 
 
 @_typing.final
 class BlobHolder(_message.Message):
-    """The messages below are stored. coordinator/features/blobs/layout.py lists their rows.
+    """The messages below are stored. coordinator/common/model/blob_layout.py lists their rows.
 
     Something that keeps a blob.
     """

@@ -15,11 +15,11 @@ from coordinator.api.v1.app_pb2 import GetArchiveRequest
 from coordinator.api.v1.app_pb2_grpc import AppServiceStub
 from coordinator.apps.deployments.archive import hash_of
 from coordinator.apps.deployments.history import SHORT_HASH_CHARS
+from coordinator.common.model.blob_layout import RELEASES_KEY
 from coordinator.common.model.errors import CoordinatorError, CorruptData, RefusalReason, Refused, Unreachable
 from coordinator.common.rpc.outcomes import single_attempt
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.features.blobs import transfer
-from coordinator.features.blobs.layout import RELEASES_KEY
 from coordinator.features.blobs.remote import RemoteBlobs
 
 CONNECT_TIMEOUT_S = 3.0

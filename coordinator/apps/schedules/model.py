@@ -16,7 +16,7 @@ from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleInfo, Sc
 from coordinator.common.model import WallMs
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest, InvalidSchedule, PayloadTooLarge
 from coordinator.common.model.keys import check_key
-from coordinator.features.cron.schedule import parser
+from coordinator.common.schedule import parser
 from coordinator.features.tasks.functions import TaskFunction, check_arguments, task_name
 from coordinator.features.tasks.model import CLASSES, parse_priority, state_name
 from coordinator.features.tasks.payloads import arguments_to_json

@@ -17,6 +17,7 @@ from coordinator.api.v1.user_pb2_grpc import UserServiceStub
 from coordinator.apps.users.file import ExportWriter, Record, encode_data
 from coordinator.apps.users.model import Contents
 from coordinator.apps.users.snapshot import export_user
+from coordinator.common.model import blob_layout
 from coordinator.common.model.errors import (
     CoordinatorError,
     CorruptData,
@@ -31,7 +32,6 @@ from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.outcomes import single_attempt
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.workers import WorkerLink
-from coordinator.features.blobs import layout
 from coordinator.features.blobs.reference import NAME_PREFIX, Reference, parse_reference
 from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.features.quotas.client import AsyncQuotasClient
@@ -63,10 +63,10 @@ async def export_rows(rows: RowReader, user: str, path: Path) -> Contents:
         return found[0].value
 
     async def read_part(blob_id: str, index: int) -> bytes:
-        chunk_hash = value(layout.part_key(blob_id, index)).decode()
-        chunk = BlobChunk.FromString(value(layout.CHUNK + chunk_hash))
+        chunk_hash = value(blob_layout.part_key(blob_id, index)).decode()
+        chunk = BlobChunk.FromString(value(blob_layout.CHUNK + chunk_hash))
         # A backup has the content of a bucket's object in the chunk's own row.
-        return chunk.data or b"".join(value(key) for key in layout.piece_keys(chunk_hash, chunk.size_bytes))
+        return chunk.data or b"".join(value(key) for key in blob_layout.piece_keys(chunk_hash, chunk.size_bytes))
 
     async def batches() -> AsyncGenerator[ExportUserResponse, None]:
         for batch in export_user(user, rows):

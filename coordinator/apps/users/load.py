@@ -36,11 +36,11 @@ from coordinator.common.model.keys import (
 from coordinator.common.model.logs import WRITE_ENTRIES_MAX, check_count
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.masters import new_request_id
+from coordinator.common.schedule.rate import check_rate, runs_per_minute
 from coordinator.features.blobs.client import AsyncBlobsClient
 from coordinator.features.blobs.reference import RESIDENT_PREFIX, WORKSPACE_KEY, Reference, name_key, parse_reference
 from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.features.blobs.transfer import sha256
-from coordinator.features.cron.schedule.rate import check_rate, runs_per_minute
 
 WRITE_KEYS = 200
 WRITE_BYTES = 1 << 20

@@ -9,11 +9,11 @@ from coordinator.api.v1.state_pb2 import Item, LogRange
 from coordinator.api.v1.thread_pb2 import Thread, ThreadPage, ThreadRow
 from coordinator.api.v1.user_pb2 import ExportUserResponse
 from coordinator.apps.threads import model as threads
+from coordinator.common.model.blob_layout import HEAD
 from coordinator.common.model.errors import CorruptData
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SYSTEM_PREFIX
 from coordinator.common.model.log_rows import Row, RowReader, read_page
 from coordinator.common.model.logs import LOG_MARKER, PAGE_ENTRIES_MAX
-from coordinator.features.blobs.layout import HEAD
 from coordinator.features.blobs.reference import NAME_PREFIX, RESIDENT_PREFIX, WORKSPACE_KEY, parse_reference
 
 BATCH_ITEMS = 256

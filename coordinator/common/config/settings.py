@@ -10,7 +10,6 @@ from typing import Annotated, Literal
 
 from coordinator.common.config.addresses import check_address
 from coordinator.common.config.diagnostics import Report
-from coordinator.common.config.scaling import ScalingSettings
 from coordinator.common.config.sdk import (
     BrowserSettings,
     CacheSettings,
@@ -18,6 +17,17 @@ from coordinator.common.config.sdk import (
     SandboxSettings,
     WorkspaceSettings,
 )
+from coordinator.common.config.sections.alerts import AlertSettings
+from coordinator.common.config.sections.backup import BackupSettings
+from coordinator.common.config.sections.blobs import BlobSettings
+from coordinator.common.config.sections.bottlenecks import BottleneckSettings
+from coordinator.common.config.sections.cron import CronSettings
+from coordinator.common.config.sections.health import HealthSettings
+from coordinator.common.config.sections.monitoring import MonitoringSettings
+from coordinator.common.config.sections.provisioner import ProvisionerSettings, ShardProvisionerSettings
+from coordinator.common.config.sections.scaling import ScalingSettings
+from coordinator.common.config.sections.sign_in import SignInSettings
+from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.config.toml import KeyPath
 from coordinator.common.model.options import (
     DAY_S,
@@ -33,16 +43,6 @@ from coordinator.common.model.options import (
     Validator,
     matches,
 )
-from coordinator.features.auth.tokens.settings import SignInSettings
-from coordinator.features.backups.settings import BackupSettings
-from coordinator.features.blobs.settings import BlobSettings
-from coordinator.features.cron.settings import CronSettings
-from coordinator.features.monitoring.alerts.settings import AlertSettings
-from coordinator.features.monitoring.settings import MonitoringSettings
-from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
-from coordinator.features.scaling.provisioning.settings import ProvisionerSettings, ShardProvisionerSettings
-from coordinator.features.tasks.balancing.settings import HealthSettings
-from coordinator.features.tasks.settings import TaskSettings
 
 ADDRESS = Validator(check_address)
 MASTER_BIND = Validator(lambda address: check_address(address, allow_wildcard=True) if address else None)

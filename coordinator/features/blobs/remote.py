@@ -10,12 +10,12 @@ from typing import Any
 from coordinator.api.v1 import blob_pb2
 from coordinator.api.v1.blob_pb2_grpc import BlobServiceStub
 from coordinator.api.v1.task_pb2 import TaskCredential
+from coordinator.common.model.blob_layout import owner_of
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.model.keys import check_key, key_hash
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLink
-from coordinator.features.blobs.layout import owner_of
 from coordinator.features.blobs.reference import Reference, name_key, parse_reference
 
 TIMEOUT_S = 30.0

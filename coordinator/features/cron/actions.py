@@ -6,9 +6,9 @@ from dataclasses import dataclass
 
 from coordinator.api.v1 import session_pb2
 from coordinator.common.model import WallMs
+from coordinator.common.model.cron import CronJobSpec, Launch
 from coordinator.core.control.interface import Dispatch
 from coordinator.features.cron.codec import job_spec_to_proto, launch_to_proto
-from coordinator.features.cron.model import CronJobSpec, Launch
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ from coordinator.api.v1 import types_pb2
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0, TASK_PRIORITY_P5, Loop, TaskDefinition
 from coordinator.common.model import WallMs
 from coordinator.common.model.codec import sorted_pairs
-from coordinator.features.cron.model import (
+from coordinator.common.model.cron import (
     CatchUpPolicy,
     CronJob,
     CronJobSpec,
@@ -18,7 +18,7 @@ from coordinator.features.cron.model import (
     RetryPolicy,
     SkippedInterval,
 )
-from coordinator.features.cron.schedule.parser import split_zone
+from coordinator.common.schedule.parser import split_zone
 from coordinator.features.tasks.model import parse_priority
 
 _DEFAULT_SPEC = CronJobSpec(id="", schedule="")

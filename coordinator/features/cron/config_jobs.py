@@ -12,12 +12,12 @@ from itertools import islice
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.cron import CONFIG_SOURCE, CronJobSpec
 from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, Tokens
 from coordinator.core.control.proposals import ProposalOutcome, Proposals
 from coordinator.core.machine.state import State
 from coordinator.features.cron.codec import job_spec_from_proto, job_spec_to_proto
 from coordinator.features.cron.machine.tables import JOBS
-from coordinator.features.cron.model import CONFIG_SOURCE, CronJobSpec
 
 PROPOSALS_MAX = 100
 """Maximum number of job changes that are proposed concurrently.

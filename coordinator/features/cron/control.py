@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from coordinator.apps.schedules.loop_jobs import AppJobsControl
 from coordinator.core.control.feature import ControlPart, LeaderContext, Subscription
 from coordinator.core.control.interface import (
     Applied,
@@ -14,7 +15,6 @@ from coordinator.core.control.interface import (
     SessionClosed,
     SessionOpened,
 )
-from coordinator.features.cron.app_jobs import AppJobsControl
 from coordinator.features.cron.config_jobs import ConfigJobsControl
 from coordinator.features.cron.ownership import JobAssignments, OwnershipControl
 from coordinator.features.cron.scheduler.controller import CronControl

@@ -3,9 +3,9 @@
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.reader import read_settings
 from coordinator.common.config.schema import Option, list_options, to_table
+from coordinator.common.config.sections.cron import check_job
 from coordinator.common.config.toml import format_key, format_value
-from coordinator.features.cron.model import CronJobSpec
-from coordinator.features.cron.settings import check_job
+from coordinator.common.model.cron import CronJobSpec
 
 
 def check_job_spec(spec: CronJobSpec) -> list[str]:

@@ -19,9 +19,9 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
+from coordinator.common.model.cron import Launch, LaunchState, LaunchTrigger
 from coordinator.core.machine.state import State, Transition
 from coordinator.features.cron.machine.tables import JOBS, LAUNCH_COUNTS, LaunchChanged
-from coordinator.features.cron.model import Launch, LaunchState, LaunchTrigger
 
 PREFIX = "coordinator_"
 LATENESS_SECONDS = (

@@ -8,6 +8,7 @@ from concurrent.futures import Future
 from coordinator.api.v1 import command_pb2, session_pb2
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import Monotonic, Node, WallMs
+from coordinator.common.model.cron import CronJob
 from coordinator.core.control.interface import Applied, Event, ProposalEnded, Reaction, Tokens
 from coordinator.core.control.planning import InlinePlanning, Planning
 from coordinator.core.control.proposals import ProposalOutcome, Proposals
@@ -15,7 +16,6 @@ from coordinator.core.control.timers import earliest
 from coordinator.core.machine.state import Change, NodeChanged, SettingsChanged, State
 from coordinator.core.placement.planner import Planner, placement_inputs
 from coordinator.features.cron.machine.tables import JOBS, JobChanged
-from coordinator.features.cron.model import CronJob
 from coordinator.features.cron.placement import JobAssignment, place_jobs
 
 DEBOUNCE_S = 0.02

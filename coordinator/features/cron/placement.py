@@ -20,13 +20,13 @@ from collections import Counter
 from collections.abc import Callable
 
 from coordinator.common.model import Node, NodeState
+from coordinator.common.model.cron import CronJob
 from coordinator.core.machine.state import State
 from coordinator.core.placement.planner import Planner
 from coordinator.core.placement.projection import RingFactory, is_draining, ring_member
 from coordinator.core.placement.ring import Ring, name_position
 from coordinator.core.placement.shares import band_around, divide_by_weight
 from coordinator.features.cron.machine.tables import JOBS
-from coordinator.features.cron.model import CronJob
 
 JobAssignment = tuple[str, str, tuple[str, ...]]
 """(job id, owner, standbys in order of preference)."""

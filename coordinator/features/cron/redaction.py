@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from coordinator.common.model.cron import REDACTED, CronJob, CronJobSpec
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.cron.model import REDACTED, CronJob, CronJobSpec
 
 
 def redact_job(job: CronJob) -> CronJob:

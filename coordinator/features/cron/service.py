@@ -14,16 +14,7 @@ from typing import TypeVar
 
 from coordinator.api.v1 import cluster_pb2, command_pb2, cron_pb2, cron_pb2_grpc, types_pb2
 from coordinator.common.model import WallMs
-from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
-from coordinator.common.tls.authorization import is_allowed
-from coordinator.common.tls.interceptor import caller_of
-from coordinator.core.machine.state import State
-from coordinator.core.serving import Call, Master
-from coordinator.features.cron.codec import job_spec_from_proto, job_spec_to_proto, job_to_proto, launch_to_proto
-from coordinator.features.cron.job_specs import changed_options, check_job_spec
-from coordinator.features.cron.launches.job_workers import no_worker_reason, serving_workers
-from coordinator.features.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES, require_job
-from coordinator.features.cron.model import (
+from coordinator.common.model.cron import (
     API_SOURCE,
     APP_SOURCE,
     CONFIG_SOURCE,
@@ -32,9 +23,18 @@ from coordinator.features.cron.model import (
     Launch,
     LaunchState,
 )
+from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
+from coordinator.common.schedule.parser import Once, compile_schedule, format_wall
+from coordinator.common.tls.authorization import is_allowed
+from coordinator.common.tls.interceptor import caller_of
+from coordinator.core.machine.state import State
+from coordinator.core.serving import Call, Master
+from coordinator.features.cron.codec import job_spec_from_proto, job_spec_to_proto, job_to_proto, launch_to_proto
+from coordinator.features.cron.job_specs import changed_options, check_job_spec
+from coordinator.features.cron.launches.job_workers import no_worker_reason, serving_workers
+from coordinator.features.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES, require_job
 from coordinator.features.cron.redaction import redact_job, redact_option, restore_redacted
 from coordinator.features.cron.roles import READ_OUTPUT
-from coordinator.features.cron.schedule.parser import Once, compile_schedule, format_wall
 from coordinator.features.cron.scheduler.commit_ahead import is_ahead
 
 Item = TypeVar("Item")

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 
 from coordinator.api.v1 import cluster_pb2
 from coordinator.common.model import WallMs
+from coordinator.common.model.cron import LaunchState
 from coordinator.common.model.formatting import format_duration, format_names
+from coordinator.common.schedule.parser import format_wall
 from coordinator.core.machine.state import State
 from coordinator.core.placement.projection import is_draining
 from coordinator.features.cron.machine.tables import JOBS, LAUNCH_COUNTS, LAUNCH_TIMES, LAUNCHES
-from coordinator.features.cron.model import LaunchState
-from coordinator.features.cron.schedule.parser import format_wall
 from coordinator.features.tasks.catalog import PIPELINES, TASKS
 
 TIME_AHEAD_MS = 5_000

@@ -27,13 +27,13 @@ from coordinator.common.metrics.registry import (
     find_metric,
     parse_scope,
 )
+from coordinator.common.metrics.samples import Sample, combine, count_users
 from coordinator.common.model import NodeState
 from coordinator.common.model.formatting import format_names
 from coordinator.core.machine.shard_summary import summarize_shards, unserved_primaries
 from coordinator.core.machine.state import State
 from coordinator.features.monitoring.hangs import HangDetector
 from coordinator.features.monitoring.planning.measuring import WorkerLoad, measure_groups
-from coordinator.features.monitoring.samples import Sample, combine, count_users
 from coordinator.features.monitoring.streaks import Streak, StreakCounter
 from coordinator.features.tasks import catalog
 

@@ -10,9 +10,9 @@ from collections.abc import Mapping
 
 from coordinator.api.v1.metrics_pb2 import CapacityIndicator, CapacityPlan, GetCapacityResponse
 from coordinator.common.metrics.expression import parse
+from coordinator.common.metrics.provider import PROVIDER_UNAVAILABLE
 from coordinator.common.metrics.registry import METRICS
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.monitoring.provider import PROVIDER_UNAVAILABLE
 
 LEVELS = ("no data", "ok", "warning", "critical", "emergency")
 INDICATORS = {

@@ -13,8 +13,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
 from coordinator.api.v1.metrics_pb2 import HandlerProgress
+from coordinator.common.metrics.samples import Sample, clean_note
 from coordinator.common.model.formatting import format_duration
-from coordinator.features.monitoring.samples import Sample, clean_note
 
 QUIET_S_MIN = 45.0
 """The minimum number of seconds without progress before an attempt counts as stalled.

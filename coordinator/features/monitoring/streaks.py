@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from coordinator.api.v1.metrics_pb2 import HandlerResults
-from coordinator.features.monitoring.samples import clean_note
+from coordinator.common.metrics.samples import clean_note
 
 
 class Streak(NamedTuple):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from coordinator.common.config.scaling import PoolScalingSettings
 from coordinator.common.config.schema import Table, to_table
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.config.toml import KeyPath, format_key, format_value
 from coordinator.features.policy.model import Policy
 

@@ -11,10 +11,10 @@ from collections.abc import Collection, Iterable, Mapping
 
 from coordinator.api.v1.catalog_pb2 import AppInstance, Catalog, PipelineDefinition, RegisterAppRequest, TaskDefinition
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
+from coordinator.common.config.sections.tasks import PoolSettings, TaskSettings
 from coordinator.common.model.errors import Forbidden, RefusalReason, Refused
 from coordinator.common.tls.constraints import allows_pool
 from coordinator.features.tasks.model import SUMMARY_TASK_PREFIX
-from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 
 Tasks = Mapping[str, TaskDefinition]
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from coordinator.api import records
 from coordinator.api.conversion import to_proto
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.table import paragraph
 from coordinator.common.model.errors import CoordinatorError

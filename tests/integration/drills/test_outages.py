@@ -14,14 +14,14 @@ from typing import Any
 import pytest
 
 from coordinator.api.records import Alert
-from coordinator.common.config.scaling import BUILT_IN_RULES
+from coordinator.common.config.sections.bottlenecks import SIGNATURES, BottleneckSettings
+from coordinator.common.config.sections.scaling import BUILT_IN_RULES
 from coordinator.common.metrics.expression import parse
 from coordinator.common.metrics.registry import METRICS
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.features.monitoring import capacity
 from coordinator.features.monitoring.alerts.evaluation import NO_DATA_MS
 from coordinator.features.monitoring.alerts.rules import BUILT_IN
-from coordinator.features.scaling.bottlenecks.settings import SIGNATURES, BottleneckSettings
 from coordinator.features.tasks.client import TaskHandle
 from tests.integration.drills.operator import Operator, operate
 from tests.support.faults.small_disk import fill, small_disk_or_none

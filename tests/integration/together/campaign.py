@@ -15,7 +15,7 @@ from pathlib import Path
 import aiohttp
 from playwright.async_api import Browser, async_playwright
 
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.model.errors import CoordinatorError
 from tests.integration.coordinator.apps.deployments.fleet import Host
 from tests.integration.together import checks

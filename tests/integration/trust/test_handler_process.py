@@ -20,7 +20,7 @@ import pytest
 import worker_agent
 from coordinator.api import records
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.cron.model import CronJobSpec
+from coordinator.common.model.cron import CronJobSpec
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.apps import intruder

@@ -11,9 +11,9 @@ import pytest
 
 from coordinator.apps.users.file import ExportWriter
 from coordinator.client import ClusterClient, QueueFull, TaskFailed, TooManySchedules
+from coordinator.common.config.sections.tasks import PoolSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.tasks.client import TaskHandle
-from coordinator.features.tasks.settings import PoolSettings
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until
 

@@ -15,9 +15,9 @@ from unittest import mock
 import psutil
 import pytest
 
+from coordinator.common.config.sections.monitoring import MonitoringSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.runtime import lock
-from coordinator.features.monitoring.settings import MonitoringSettings
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until

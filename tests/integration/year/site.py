@@ -15,8 +15,8 @@ import pyrage
 
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import load
+from coordinator.common.config.sections.backup import BackupSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.backups.settings import BackupSettings
 from coordinator.local.daemons import Daemon
 from coordinator.local.local_cluster import LocalCluster
 from coordinator.local.ports import free_ports

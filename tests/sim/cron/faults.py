@@ -10,10 +10,10 @@ from functools import partial
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.model import NodeState
 from coordinator.common.model.codec import settings_to_proto
+from coordinator.common.model.cron import CronJobSpec
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.launches.job_workers import serving_workers
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
-from coordinator.features.cron.model import CronJobSpec
 from tests.sim.cron.jobs import EDITS, SLICE_S, draw_policies
 from tests.sim.cron.net import DOWN, UP
 from tests.sim.cron.worker import DRAIN_S, Promises, Worker

@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 
 from coordinator.common.config import loader
+from coordinator.common.config.sections.cron import CronSettings
 from coordinator.common.config.settings import ClusterConfig, SessionSettings
+from coordinator.common.model.cron import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.features.cron.codec import job_spec_from_proto, job_spec_to_proto
-from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
-from coordinator.features.cron.settings import CronSettings
 from tools.dev.environment import ROOT
 
 YEAR_FROM_MS = 1_772_323_200_000

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, assert_never
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.cron import CronJobSpec
 from coordinator.common.model.errors import NoLeader, OutcomeUnknown
 from coordinator.core.control import interface
 from coordinator.core.control.assignment import AssignmentIndex, build_assignment
@@ -25,7 +26,6 @@ from coordinator.core.placement.planner import Planner
 from coordinator.features.cron.actions import SendLaunch, StopLaunch
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.machine.tables import JobChanged
-from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.cron.placement import place_jobs
 from coordinator.features.cron.scheduler.controller import CronControl
 from tests.sim.cron.time import Alarm

@@ -39,10 +39,7 @@ from typing import TYPE_CHECKING
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import WallMs
-from coordinator.core.machine.state import NodeChanged, State, Transition
-from coordinator.features.cron.machine.skipped import ALL_PAUSED, EDITED, JOB_PAUSED
-from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged
-from coordinator.features.cron.model import (
+from coordinator.common.model.cron import (
     COMMIT_AHEAD_MS,
     CatchUpPolicy,
     CronJobSpec,
@@ -52,6 +49,9 @@ from coordinator.features.cron.model import (
     OverlapPolicy,
     RetryPolicy,
 )
+from coordinator.core.machine.state import NodeChanged, State, Transition
+from coordinator.features.cron.machine.skipped import ALL_PAUSED, EDITED, JOB_PAUSED
+from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged
 from coordinator.features.cron.scheduler.commit_ahead import BATCH_WINDOW_MS
 from tests.sim.cron.calendar import Calendar
 from tests.sim.cron.jobs import SLICE_S

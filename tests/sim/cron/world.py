@@ -21,12 +21,12 @@ from functools import partial
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.common.model import NodeState, WallMs
+from coordinator.common.model.cron import CronJobSpec, LaunchState
 from coordinator.core.machine.machine import CLUSTER_VERSION, apply
 from coordinator.core.machine.state import State, Transition
 from coordinator.core.machine.validate import validate
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.machine.tables import LAUNCHES
-from coordinator.features.cron.model import CronJobSpec, LaunchState
 from coordinator.features.cron.scheduler import controller as cron_control
 from tests.sim.cron.jobs import SLICE_S, SLICES, YEAR_FROM_MS, jobs_of, load_config
 from tests.sim.cron.leader import Flight, Leader

@@ -8,10 +8,10 @@ from datetime import UTC, datetime
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.model import WallMs
+from coordinator.common.model.cron import RetryPolicy
 from coordinator.core.machine.state import Transition
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
-from coordinator.features.cron.model import RetryPolicy
 from tests.sim.cron.jobs import load_loops
 from tests.sim.cron.world import World, without_looks_at_the_clock
 from tests.sim.scripted.script import Interpreter

@@ -14,13 +14,13 @@ from coordinator.api.v1.replication_pb2 import Effects
 from coordinator.api.v1.session_pb2 import LeaseGrant
 from coordinator.api.v1.state_pb2 import LogChange, Mutation, ReadRequest, WriteRequest
 from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, TaskOutput, TaskSignal, TaskSubmission, TaskUpdate
+from coordinator.common.config.sections.tasks import PoolSettings, TaskSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import errors
 from coordinator.common.model.keys import HASH_SPACE, JOURNAL_PREFIX, SCHEDULE_STATUS_PREFIX, TIMER_PREFIX, key_hash
 from coordinator.common.rpc.errors import error_of_detail
 from coordinator.common.rpc.retry import may_retry
 from coordinator.features.tasks import model
-from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 from tests.sim.tasks.instance import Handler, Instance
 from tests.sim.tasks.oracle import Oracle
 from tests.sim.tasks.processes import START_MS, Kernel, Pipe, Process

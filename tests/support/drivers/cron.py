@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
+from coordinator.common.config.sections.cron import CronSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import ManualClock, Monotonic, WallMs
+from coordinator.common.model.cron import CronJobSpec, Launch, LaunchState
 from coordinator.common.model.errors import OutcomeUnknown
 from coordinator.core.control.interface import (
     Action,
@@ -33,9 +35,7 @@ from coordinator.core.machine.validate import validate, validate_step
 from coordinator.features.cron.actions import SendLaunch, StopLaunch
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.machine.tables import LAUNCH_TIMES, LAUNCHES
-from coordinator.features.cron.model import CronJobSpec, Launch, LaunchState
 from coordinator.features.cron.scheduler.controller import CronControl
-from coordinator.features.cron.settings import CronSettings
 
 START_MS = 1_767_268_800_000
 """2026-01-01T12:00:00Z."""

@@ -13,14 +13,14 @@ from coordinator.api.v1 import dispatch_pb2
 from coordinator.api.v1.catalog_pb2 import Catalog, PipelineDefinition, PipelineStage, TaskDefinition
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptReply, AttemptWrite, OutboxMessage, TaskStatus
 from coordinator.api.v1.task_pb2 import PoolStats, Task, TaskSubmission, WakeCondition
+from coordinator.common.config.sections.tasks import PoolSettings, TaskSettings
 from coordinator.common.config.settings import StateSettings
+from coordinator.common.metrics.samples import Sample
 from coordinator.common.model import HASH_SPACE, key_hash
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.errors import error_of_detail
-from coordinator.features.monitoring.samples import Sample
 from coordinator.features.tasks import model
-from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 from coordinator.features.tasks.waits import new_signal
 from tests.support.fakes.grants import KEYS, make_grants
 from tests.support.fakes.state import Rows

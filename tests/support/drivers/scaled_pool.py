@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.deciding.autoscaler import Autoscaler
 from coordinator.features.scaling.autoscaling.deciding.inputs import Fleet, ScalingInputs
 from coordinator.features.scaling.autoscaling.measuring.obstacles import Surroundings

@@ -20,11 +20,11 @@ from coordinator.common.model import (
     Shard,
     WallMs,
 )
+from coordinator.common.model.cron import CronJob, CronJobSpec
 from coordinator.common.model.node import machines_of
 from coordinator.core.machine.state import State
 from coordinator.core.placement import Plan, PlannedMove, Planner
 from coordinator.features.cron.machine.tables import JOBS
-from coordinator.features.cron.model import CronJob, CronJobSpec
 from coordinator.features.cron.placement import place_jobs
 
 NOW_MS = WallMs(1_700_000_000_000)

@@ -10,7 +10,7 @@ import pytest
 from coordinator.api.v1.dispatch_pb2 import AttemptResult
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import ATTEMPT_OUTCOME_OUTAGE, Task, TaskAttempt
-from coordinator.features.tasks.settings import TaskSettings
+from coordinator.common.config.sections.tasks import TaskSettings
 from worker_agent import App, Context, File
 from worker_agent.channels import Channel, Incoming, Outgoing
 from worker_agent.channels.directory import directory_user

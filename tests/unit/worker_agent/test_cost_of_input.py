@@ -38,8 +38,8 @@ from coordinator.common.model.hosts import Destination
 from coordinator.common.model.invisible import EXACT_MARKS_MAX, reveal, reveal_in_json
 from coordinator.common.model.keys import check_user_id
 from coordinator.common.runtime.http.connection import HEAD_BYTES_MAX
+from coordinator.common.schedule.parser import schedule_error
 from coordinator.features.blobs.reference import split_reference
-from coordinator.features.cron.schedule.parser import schedule_error
 from coordinator.features.tasks.waits import SIGNAL_BYTES_MAX, parse_value
 from worker_agent.channels import mail_signature, mail_text, model
 from worker_agent.channels.formatting.parsing import BRACKETS_MAX, MARKDOWN_CHARS_MAX, MARKS_MAX

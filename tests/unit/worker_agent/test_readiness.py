@@ -8,7 +8,7 @@ import pytest
 from coordinator.api.records import GetStatusResponse, Master, Node, NodeMetrics, NodeView, Shard
 from coordinator.cli.wait import find_pending
 from coordinator.common.model.errors import NoLeader
-from coordinator.features.tasks.balancing.health import HEALTHY, Verdict
+from coordinator.common.runtime.health import HEALTHY, Verdict
 from worker_agent.readiness import CHECK_INTERVAL_S_MIN, Readiness, has_caught_up
 
 

@@ -15,10 +15,10 @@ from typing import cast
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P2 as P2
 from coordinator.api.v1.dispatch_pb2 import DispatcherFrame, InstanceFrame
+from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.config.settings import SessionSettings
 from coordinator.common.model.clock import ManualClock
 from coordinator.features.tasks.model import DEFAULT_SLOTS, Priority
-from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry, Source
 from worker_agent.tasks.dispatcher.instances import AttachedInstance, Claim
 from worker_agent.tasks.dispatcher.machine import Dispatcher

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from coordinator.api.records import Shard
+from coordinator.common.config.sections.tasks import PoolSettings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
-from coordinator.features.tasks.settings import PoolSettings
 
 APP = "agent:app"
 CORES_MAX = 1.3

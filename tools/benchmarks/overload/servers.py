@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 import psutil
 
 from coordinator.client import AsyncClusterClient, connect_async
-from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.tls.certificates import ca_files
 from coordinator.local.daemons import program
 from coordinator.local.machine import WORKER_PORTS, Machine, new_cluster, save_config

@@ -16,10 +16,10 @@ import grpc
 
 from coordinator.api.v1 import cluster_pb2, cron_pb2, types_pb2
 from coordinator.api.v1.cron_pb2_grpc import CronServiceStub
+from coordinator.common.model.cron import CronJobSpec
 from coordinator.common.model.errors import Unreachable
 from coordinator.common.rpc.masters import MasterLink, Masters
 from coordinator.features.cron.codec import job_spec_to_proto
-from coordinator.features.cron.model import CronJobSpec
 from coordinator.local.daemons import Daemon
 from coordinator.local.local_cluster import LocalCluster
 from coordinator.server.rpc.admission import RETRY_AFTER_S

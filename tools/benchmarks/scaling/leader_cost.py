@@ -24,13 +24,13 @@ from coordinator.api.v1 import catalog_pb2, metrics_pb2, session_pb2
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.metrics.expression import WINDOW_S_MAX, parse
 from coordinator.common.metrics.registry import METRICS, NAMES_BY_SCOPE, MetricScope, Source, Subject
+from coordinator.common.metrics.samples import Sample
 from coordinator.common.model import Node, NodeState
 from coordinator.common.model.clock import ManualClock
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master
 from coordinator.features.monitoring.history import History
 from coordinator.features.monitoring.monitor import Monitor
-from coordinator.features.monitoring.samples import Sample
 from coordinator.features.monitoring.server import render_exposition
 from coordinator.features.tasks import catalog
 

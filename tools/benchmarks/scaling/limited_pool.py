@@ -10,9 +10,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
+from coordinator.common.config.sections.provisioner import ProvisionerSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.local.local_cluster import LocalCluster, wait_until
 from coordinator.local.machine import new_cluster
 from tools.benchmarks.turn.benchmark import scratch

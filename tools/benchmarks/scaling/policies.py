@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.simulation.forecasts import simulate_forecasts
 from coordinator.features.scaling.autoscaling.simulation.model import DEFAULT_TASKS_EACH, Workload, simulate_policy
 from coordinator.features.scaling.autoscaling.simulation.policies import POLICIES, HpaPolicy, make_policy

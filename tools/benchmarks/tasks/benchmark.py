@@ -31,10 +31,10 @@ from statistics import fmean
 import uvloop
 
 from coordinator.api.v1.dispatch_pb2 import InstanceStatus
+from coordinator.common.config.sections.tasks import PoolSettings
 from coordinator.features.tasks.balancing.algorithms import ALGORITHMS
 from coordinator.features.tasks.balancing.pool import PoolBalancer, RouteRequest
 from coordinator.features.tasks.model import CLASSES
-from coordinator.features.tasks.settings import PoolSettings
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 from tools.benchmarks.tasks.app import SLOWDOWN
 from tools.benchmarks.tasks.peers import PEERS, PROCESSES

@@ -16,8 +16,8 @@ from pathlib import Path
 import psutil
 
 from coordinator.client import AsyncClusterClient
+from coordinator.common.config.sections.tasks import PoolSettings, TaskSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 from coordinator.local.daemons import Daemon
 from coordinator.local.local_cluster import LocalCluster, wait_until
 from coordinator.local.ports import free_ports

@@ -11,9 +11,9 @@ from contextlib import AbstractContextManager
 
 from coordinator.api.v1.blob_pb2 import BlobChunk
 from coordinator.api.v1.state_pb2 import ExportGap, ExportUsersResponse, ImportUsersRequest, Item, UserItems
+from coordinator.common.model import blob_layout
+from coordinator.common.model.blob_layout import CHUNK, TRASH
 from coordinator.common.model.errors import CorruptData
-from coordinator.features.blobs import layout
-from coordinator.features.blobs.layout import CHUNK, TRASH
 from coordinator.features.blobs.transfer import WINDOW, sha256
 from worker_agent.cluster.blobs.store import BlobRows
 
@@ -71,7 +71,9 @@ class BlobBackups:
             chunk.object = bucket.name(page.user, chunk_hash, sha256(backup_id.encode())[:16])
             await bucket.put(chunk.object, data)
         else:
-            page.items.extend(Item(key=key, value=value) for key, value in layout.piece_rows(chunk_hash, data).items())
+            page.items.extend(
+                Item(key=key, value=value) for key, value in blob_layout.piece_rows(chunk_hash, data).items()
+            )
         chunk.data = b""
         item.value = chunk.SerializeToString()
 

@@ -22,9 +22,9 @@ from functools import partial
 
 from coordinator.api.v1.blob_pb2 import BlobHead, BlobHolder
 from coordinator.api.v1.state_pb2 import Item, Mutation
+from coordinator.common.model.blob_layout import HEAD, HOLDER, TRASH
 from coordinator.common.model.errors import CoordinatorError, VersionConflict
 from coordinator.common.model.keys import BLOB_PREFIX, key_hash
-from coordinator.features.blobs.layout import HEAD, HOLDER, TRASH
 from coordinator.features.blobs.reference import parse_reference
 from worker_agent.cluster.blobs.store import BlobRows
 from worker_agent.cluster.state.interface import HostedShard, serving_reader

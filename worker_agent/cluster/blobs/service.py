@@ -13,13 +13,13 @@ from coordinator.api.v1 import blob_pb2, blob_pb2_grpc
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.state_pb2 import Item, Mutation
 from coordinator.api.v1.task_pb2 import TaskCredential
+from coordinator.common.model.blob_layout import HEAD, RELEASES_KEY, USAGE, owner_of
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Overloaded
 from coordinator.common.model.scope import Scope
 from coordinator.common.rpc.fingerprints import request_fingerprint
 from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls.certificates import Identity, Role
 from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
-from coordinator.features.blobs.layout import HEAD, RELEASES_KEY, USAGE, owner_of
 from coordinator.features.blobs.reference import (
     LINKS_MAX,
     NAME_PREFIX,

@@ -1,4 +1,4 @@
-"""Read and change the blob rows of users whose primary is this worker. layout.py in the blobs feature lists them.
+"""Read and change the blob rows of users whose primary is this worker. common/model/blob_layout.py lists them.
 
 1. A chunk counts the parts that use it, and changes in the same write as they do. Each such write is conditional on
    the user's usage row, so it is exact even across a failover.
@@ -22,7 +22,9 @@ from weakref import WeakValueDictionary
 from coordinator.api.v1.blob_pb2 import BlobChunk, BlobHead, BlobHolder, BlobUsage
 from coordinator.api.v1.state_pb2 import Item, Mutation, ReadRequest, ScanRequest, ScanResponse, WriteRequest
 from coordinator.api.v1.user_pb2 import UserGeneration
-from coordinator.common.model import Clock
+from coordinator.common.config.sections.blobs import BlobSettings
+from coordinator.common.model import Clock, blob_layout
+from coordinator.common.model.blob_layout import CHUNK, HEAD, HOLDER, PART, TRASH, USAGE
 from coordinator.common.model.errors import (
     CorruptData,
     InvalidRequest,
@@ -34,10 +36,7 @@ from coordinator.common.model.errors import (
     VersionConflict,
 )
 from coordinator.common.model.keys import GENERATION_KEY
-from coordinator.features.blobs import layout
-from coordinator.features.blobs.layout import CHUNK, HEAD, HOLDER, PART, TRASH, USAGE
 from coordinator.features.blobs.reference import Reference
-from coordinator.features.blobs.settings import BlobSettings
 from coordinator.features.blobs.transfer import in_bulk_thread, sha256
 from worker_agent.cluster.blobs.bucket import Bucket
 from worker_agent.cluster.state.core import StateCore
@@ -112,7 +111,7 @@ class BlobRows:
             if not edit.head_version:
                 self._charge(edit.usage, BLOB_COST_BYTES)
             if holder is not None:
-                edit.rows.update([layout.holder_row(blob_id, holder, self.clock.wall_ms())])
+                edit.rows.update([blob_layout.holder_row(blob_id, holder, self.clock.wall_ms())])
             self._touch(edit, blob_id)
             return head.HasField("size_bytes")
 
@@ -121,7 +120,7 @@ class BlobRows:
     async def write_part(self, owner: str, blob_id: str, index: int, data: bytes) -> None:
         """Store a part, unless it exists. Raises PayloadTooLarge if the owner's blobs are full."""
         chunk_hash = await in_bulk_thread(sha256, data)
-        part_key, chunk_key, object_name = layout.part_key(blob_id, index), CHUNK + chunk_hash, ""
+        part_key, chunk_key, object_name = blob_layout.part_key(blob_id, index), CHUNK + chunk_hash, ""
 
         async def change(edit: _Edit) -> bool:
             """Return False if the chunk must go to the bucket first."""
@@ -141,7 +140,7 @@ class BlobRows:
                 elif self.bucket:
                     return False
                 else:
-                    edit.rows.update(layout.piece_rows(chunk_hash, data))
+                    edit.rows.update(blob_layout.piece_rows(chunk_hash, data))
                     edit.usage.row_bytes += len(data)
             chunk.references += 1
             edit.usage.row_bytes += PART_ROW_BYTES
@@ -196,14 +195,14 @@ class BlobRows:
 
     async def read_part(self, owner: str, blob_id: str, index: int) -> bytes:
         """Return a compressed part. Raises Refused unless the blob is complete, or CorruptData."""
-        found = await self.read(owner, [HEAD + blob_id, part_key := layout.part_key(blob_id, index)])
+        found = await self.read(owner, [HEAD + blob_id, part_key := blob_layout.part_key(blob_id, index)])
         head = BlobHead.FromString(found.get(HEAD + blob_id, Item()).value)
         if part_key in found and head.HasField("size_bytes") and not head.is_deleted:
             chunk_hash = found[part_key].value.decode()
             for item in (await self.read(owner, [CHUNK + chunk_hash])).values():
                 if (chunk := BlobChunk.FromString(item.value)).object:
                     return await self.read_object(chunk_hash, chunk.object)
-                if pieces := await self.read(owner, layout.piece_keys(chunk_hash, chunk.size_bytes)):
+                if pieces := await self.read(owner, blob_layout.piece_keys(chunk_hash, chunk.size_bytes)):
                     return b"".join(piece.value for piece in pieces.values())
         raise _missing(blob_id)
 
@@ -351,7 +350,7 @@ def _release_chunk(edit: _Edit, key: str, chunk: BlobChunk, uses: int) -> None:
         if chunk.object:
             edit.rows[TRASH + chunk.object] = b"0"
         else:
-            edit.rows.update(dict.fromkeys(layout.piece_keys(key.removeprefix(CHUNK), chunk.size_bytes)))
+            edit.rows.update(dict.fromkeys(blob_layout.piece_keys(key.removeprefix(CHUNK), chunk.size_bytes)))
             edit.usage.row_bytes -= min(edit.usage.row_bytes, chunk.size_bytes)
 
 

@@ -13,7 +13,7 @@ from typing import TypeAlias
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.model import WallMs
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
-from coordinator.features.cron.schedule.parser import format_wall
+from coordinator.common.schedule.parser import format_wall
 from worker_agent.cluster.cron.output import LaunchKey
 from worker_agent.common.process import exec_limited
 from worker_agent.common.process.child import describe_exit

@@ -65,12 +65,12 @@ from worker_agent.cluster.cron.output import LaunchKey, LaunchOutputs, RunOutput
 from worker_agent.cluster.cron.program_check import ProgramCheck, ProgramChecker
 from worker_agent.cluster.cron.results import NEVER_RAN, ResultReporter
 from worker_agent.cluster.cron.start_limit import StartLimit, lower_priority_if_crowded
-from worker_agent.cluster.cron.task_launch import LoopLaunch, TaskLaunch
 from worker_agent.common.process.child import OutOfResources, RunProcess
 from worker_agent.common.process.confinement.plan import NO_CONFINEMENT, Confinement
 from worker_agent.common.process.exec_limited import NOT_STARTED_STATUS
 from worker_agent.common.process.finder import OrphanSweeper, RunFinder, kill_runs
 from worker_agent.common.process.watchdog import Watchdog
+from worker_agent.tasks.cron_launches import LoopLaunch, TaskLaunch
 
 _log = logging.getLogger(__name__)
 SHUTDOWN_REASON = "the worker agent is shutting down"

@@ -11,7 +11,7 @@ from grpc import aio
 from coordinator.api.v1 import launch_pb2, launch_pb2_grpc
 from coordinator.common.model import WallMs
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused
-from coordinator.features.cron.schedule.parser import format_wall
+from coordinator.common.schedule.parser import format_wall
 from worker_agent.cluster.cron.launcher import Launcher
 from worker_agent.cluster.cron.output import LaunchKey
 

@@ -11,9 +11,9 @@ from copy import copy
 
 from coordinator.api.v1.blob_pb2 import BlobHead, BlobHolder, BlobUsage
 from coordinator.api.v1.state_pb2 import WriteRequest
+from coordinator.common.model.blob_layout import HEAD, USAGE, holder_row
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.model.keys import BLOB_PREFIX
-from coordinator.features.blobs.layout import HEAD, USAGE, holder_row
 from coordinator.features.blobs.reference import parse_reference
 from worker_agent.cluster.storage.interface import Reader
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from coordinator.common.model.blob_layout import DATA
 from coordinator.common.model.errors import Overloaded
-from coordinator.features.blobs.layout import DATA
 
 LOW, FULL = 1, 2
 """Disk levels: LOW is less free space than twice the reserve, and FULL less than the reserve (storage/space.py)."""

@@ -50,8 +50,8 @@ from coordinator.common.model.keys import (
 )
 from coordinator.common.model.logs import LOG_MARKER, POSITION_MAX, WRITE_ENTRIES_MAX, WRITE_LOGS_MAX, holds_log
 from coordinator.common.rpc.fingerprints import FINGERPRINT_BYTES, write_fingerprint
+from coordinator.common.schedule.rate import check_rate, runs_per_minute
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, VALUE_BYTES_MAX, parse_reference
-from coordinator.features.cron.schedule.rate import check_rate, runs_per_minute
 from worker_agent.cluster.state import generation, logs
 from worker_agent.cluster.state.limits import (
     FULL_ROOM_BYTES,

@@ -15,13 +15,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from coordinator.common.model import blob_layout
 from coordinator.common.model.keys import (
     JOURNAL_PREFIX,
     SCHEDULE_PREFIX,
     SECRET_PREFIX,
     TIMER_PREFIX,
 )
-from coordinator.features.blobs import layout
 
 INDEXED_PREFIXES = (
     # worker_agent/tasks/owner/store/rows.py describes these.
@@ -33,8 +33,8 @@ INDEXED_PREFIXES = (
     TIMER_PREFIX,
     SECRET_PREFIX,
     SCHEDULE_PREFIX,
-    layout.HEAD,
-    layout.TRASH,
+    blob_layout.HEAD,
+    blob_layout.TRASH,
 )
 INDEX_NAME = "keys_1"
 """Name of the SQLite index. Change it whenever INDEXED_PREFIXES changes, so that existing stores build a new index."""

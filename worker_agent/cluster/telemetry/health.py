@@ -24,8 +24,8 @@ from prometheus_client.registry import Collector
 
 from coordinator.api.v1 import session_pb2
 from coordinator.common.model import WallMs
+from coordinator.common.runtime.health import Verdict, combine, verdict_for
 from coordinator.common.runtime.http.server import Health
-from coordinator.features.tasks.balancing.health import Verdict, combine, verdict_for
 from worker_agent.cluster.replication.interface import ReplicaRole
 from worker_agent.cluster.session.interface import Phase
 from worker_agent.cluster.shards.handoff_times import HandoffTimes

@@ -11,8 +11,8 @@ from prometheus_client.registry import Collector
 
 from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.common.metrics.buckets import BUCKETS_PER_DOUBLING, Observations, bucket_of
+from coordinator.common.metrics.slices import SLICE_MS, WINDOW_MS, Key, encode
 from coordinator.common.model import Clock
-from coordinator.features.monitoring.histograms.slices import SLICE_MS, WINDOW_MS, Key, encode
 from worker_agent.cluster.telemetry.health import PREFIX
 
 _MODEL_MILESTONES = {"gpt_first_token_time": "first_token", "gpt_response_time": "completion"}

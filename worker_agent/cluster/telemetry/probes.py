@@ -10,9 +10,9 @@ from typing import Protocol
 import aiohttp
 
 from coordinator.common.config.addresses import split_address
+from coordinator.common.config.sections.health import HealthSettings
 from coordinator.common.discovery.interface import LayerCheck
-from coordinator.common.runtime.ticks import next_tick
-from coordinator.features.tasks.balancing.health import (
+from coordinator.common.runtime.health import (
     HEALTHY,
     STARTING_INTERVAL_S,
     LayerHealth,
@@ -20,7 +20,7 @@ from coordinator.features.tasks.balancing.health import (
     combine,
     layers,
 )
-from coordinator.features.tasks.balancing.settings import HealthSettings
+from coordinator.common.runtime.ticks import next_tick
 
 WORKER_PATH = "/health/worker"
 """The worker's health without its application."""

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from coordinator.common.metrics.buckets import BUCKET_MAX, Observations
 from coordinator.common.metrics.registry import LATENCIES, METRICS, Subject
-from coordinator.features.monitoring.samples import EventWindow, Sample
+from coordinator.common.metrics.samples import EventWindow, Sample
 
 THIS_NODE = Subject("node")
 

@@ -14,12 +14,12 @@ from typing import Protocol
 
 from coordinator.api.v1.metrics_pb2 import DispatcherSamples
 from coordinator.api.v1.session_pb2 import Heartbeat, LeaseGrant
+from coordinator.common.metrics.samples import Sample
 from coordinator.common.model import Clock
 from coordinator.common.model.options import DAY_S
 from coordinator.common.runtime.threads import in_thread
 from coordinator.features.auth.tokens.expiry import describe_expiry
 from coordinator.features.auth.tokens.model import Token
-from coordinator.features.monitoring.samples import Sample
 from worker_agent.cluster.telemetry.histograms import HistogramReporter
 from worker_agent.cluster.telemetry.recorded import THIS_NODE, RecordedMetrics
 from worker_agent.cluster.telemetry.resources import ResourceSampler

@@ -11,8 +11,8 @@ from collections.abc import Collection
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
+from coordinator.common.config.sections.tasks import PoolSettings
 from coordinator.common.model.cluster import ON_HOLD, ON_HOLD_ADVICE
-from coordinator.features.tasks.settings import PoolSettings
 from worker_agent.tasks.dispatcher import usage
 from worker_agent.tasks.dispatcher.context import PoolContext
 from worker_agent.tasks.dispatcher.counts import TaskCounts

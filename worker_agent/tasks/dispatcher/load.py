@@ -13,7 +13,7 @@ from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptResult
 from coordinator.api.v1.task_pb2 import ClassStats, Task
 from coordinator.common.metrics.registry import RATE_WINDOW_S
-from coordinator.features.monitoring.samples import ActiveUsers, EventWindow
+from coordinator.common.metrics.samples import ActiveUsers, EventWindow
 from coordinator.features.tasks.model import CLASSES, RETRIED_OUTCOMES, Priority
 from worker_agent.tasks.dispatcher.context import Observer
 from worker_agent.tasks.dispatcher.entries import QueueEntry

@@ -15,8 +15,8 @@ from collections.abc import Callable, Mapping
 from random import Random
 
 from coordinator.api.v1.dispatch_pb2 import InstanceFrame
+from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model import Clock
-from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.tasks.dispatcher.context import CreditSource, Foreground, Hold, Observer, PoolContext
 from worker_agent.tasks.dispatcher.counts import RestingKey
 from worker_agent.tasks.dispatcher.instances import AttachedInstance

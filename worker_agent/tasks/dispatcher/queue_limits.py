@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
+from coordinator.common.config.sections.tasks import PoolSettings
 from coordinator.common.model.errors import QueueFull, WouldMissDeadline
-from coordinator.features.tasks.settings import PoolSettings
 from worker_agent.tasks.dispatcher import usage
 from worker_agent.tasks.dispatcher.context import PoolContext
 from worker_agent.tasks.dispatcher.counts import TaskCounts

@@ -13,8 +13,8 @@ from typing import NamedTuple
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, InstanceStatus
 from coordinator.api.v1.metrics_pb2 import HandlerResults
+from coordinator.common.metrics.samples import EventWindow, Sample
 from coordinator.common.model import errors
-from coordinator.features.monitoring.samples import EventWindow, Sample
 from coordinator.features.tasks.model import CLASSES, SUMMARY_TASK_PREFIX
 from worker_agent.common.model_errors import find_fault
 from worker_agent.tasks.dispatcher.entries import QueueEntry

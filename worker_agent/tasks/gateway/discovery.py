@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from coordinator.features.auth.tokens.settings import BASE_URL, SignInSettings
+from coordinator.common.config.sections.sign_in import BASE_URL, SignInSettings
 from worker_agent.tasks.gateway.responses import json_response
 
 METADATA_PATH = "/.well-known/oauth-protected-resource"

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from aiohttp import web
 
 from coordinator.client import AsyncClusterClient
+from coordinator.common.config.sections.sign_in import SignInSettings
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import ConfigError, CoordinatorError
@@ -21,7 +22,6 @@ from coordinator.common.runtime.http.listener import PUBLIC_PORT, HttpListener, 
 from coordinator.common.runtime.http.server import STOP_TIMEOUT_S
 from coordinator.common.tls import audit
 from coordinator.common.tls.credentials import Credentials
-from coordinator.features.auth.tokens.settings import SignInSettings
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.tasks.edge.model import ANONYMOUS_HEADER, INSTANCE_HEADER

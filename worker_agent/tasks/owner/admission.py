@@ -11,12 +11,12 @@ from copy import copy
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.apps.threads.model import check_message, check_thread_id, guard_needs_thread
+from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, PayloadTooLarge, UnknownTask
 from coordinator.common.model.keys import SYSTEM_USER, check_user_id, reserved_user
 from coordinator.common.model.options import DAY_S
 from coordinator.features.tasks import model
 from coordinator.features.tasks.ownership import require_cross_user_caller, stages_of
-from coordinator.features.tasks.settings import TaskSettings
 
 DURATION_S_MAX = 366 * DAY_S
 METADATA_BYTES_MAX = 32 << 10

@@ -15,6 +15,7 @@ from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, AttemptUsage
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
+from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.features.tasks import differences
 from coordinator.features.tasks.model import (
@@ -25,7 +26,6 @@ from coordinator.features.tasks.model import (
     RETRIED_OUTCOMES,
     state_name,
 )
-from coordinator.features.tasks.settings import TaskSettings
 from coordinator.features.tasks.waits import WAIT_S_MAX, is_awaited
 from worker_agent.tasks.dispatcher.obstacles import CAUSE_CHARS_MAX
 

@@ -22,10 +22,10 @@ from coordinator.api.v1.quota_pb2 import (
     QuotaOperation,
     ResetQuotaBalanceRequest,
 )
+from coordinator.common.metrics.samples import Sample
 from coordinator.common.model import Clock, key_hash
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, Overloaded
 from coordinator.common.runtime.grpc.errors import log_internal_error
-from coordinator.features.monitoring.samples import Sample
 from coordinator.features.quotas.model import LEDGER_KEY, OPERATIONS_MAX
 from coordinator.features.quotas.policy_cache import PolicyCache
 from worker_agent.cluster.state.embedded import EmbeddedStore, locate_primary

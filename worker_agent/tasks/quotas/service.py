@@ -20,6 +20,7 @@ from coordinator.api.v1.quota_pb2 import (
     ResetQuotaBalanceResponse,
 )
 from coordinator.api.v1.quota_pb2_grpc import QuotaServiceServicer
+from coordinator.common.metrics.samples import Sample
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest
 from coordinator.common.runtime.grpc.errors import encode_error
@@ -27,7 +28,6 @@ from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls import audit
 from coordinator.common.tls.interceptor import instance_of, peer_of
 from coordinator.features.auth.keys.grants import Grants
-from coordinator.features.monitoring.samples import Sample
 from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.model import OPERATIONS_MAX, RANKED, check_choice
 from worker_agent.cluster.state.interface import ShardHost

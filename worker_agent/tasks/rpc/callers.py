@@ -23,6 +23,7 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.keys_pb2 import Grant
 from coordinator.api.v1.task_pb2 import TaskCredential, TaskInfo, TaskSubmission
 from coordinator.apps.threads.model import PHONE_THREAD
+from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, Unauthenticated, UserSuspended
 from coordinator.common.model.keys import SYSTEM_PREFIX, SYSTEM_USER, key_hash, reserved_user
 from coordinator.common.model.options import DAY_S
@@ -34,7 +35,6 @@ from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.tasks import model
 from coordinator.features.tasks.catalog_cache import CatalogCache
 from coordinator.features.tasks.ownership import require_cross_user, require_webhooks
-from coordinator.features.tasks.settings import TaskSettings
 from coordinator.features.tasks.waits import USER
 from worker_agent.tasks.owner import views
 from worker_agent.tasks.owner.host import Owners

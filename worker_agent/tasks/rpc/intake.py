@@ -12,6 +12,7 @@ from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.dispatch_pb2 import AttemptReply, OutboxMessage, TaskStatus
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.task_pb2 import SubmitOutcome, SubmitTasksRequest, TaskSubmission
+from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model.errors import (
     CoordinatorError,
     InvalidRequest,
@@ -28,7 +29,6 @@ from coordinator.features.quotas.client import AsyncQuotasClient
 from coordinator.features.quotas.policy import QuotaRules
 from coordinator.features.tasks import model
 from coordinator.features.tasks.router import TaskRouter
-from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.tasks.dispatcher.pool import Pool
 from worker_agent.tasks.dispatcher.waiting_turns import Ticket
 from worker_agent.tasks.owner.host import Owners

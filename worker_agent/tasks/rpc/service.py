@@ -15,6 +15,7 @@ from coordinator.api.v1.connection_pb2 import OAuthGrant
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.apps.connections.model import turn_of_state
 from coordinator.apps.threads.model import PHONE_THREAD, check_title
+from coordinator.common.metrics.slices import REQUEST_S_MAX
 from coordinator.common.model.errors import (
     CoordinatorError,
     Forbidden,
@@ -29,7 +30,6 @@ from coordinator.common.runtime.shielding import shield
 from coordinator.common.tls import audit
 from coordinator.common.tls.authorization import STATE_CONTENTS
 from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
-from coordinator.features.monitoring.histograms.slices import REQUEST_S_MAX
 from coordinator.features.tasks import model
 from coordinator.features.tasks.router import TaskRouter
 from coordinator.features.tasks.waits import check_signal, set_sender

@@ -17,6 +17,7 @@ from copy import copy
 from dataclasses import dataclass
 
 from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.common.config.sections.tasks import SourceSettings
 from coordinator.common.model.errors import (
     CoordinatorError,
     Forbidden,
@@ -27,7 +28,6 @@ from coordinator.common.model.errors import (
 )
 from coordinator.common.runtime.threads import in_thread
 from coordinator.features.tasks.router import TaskRouter
-from coordinator.features.tasks.settings import SourceSettings
 from worker_agent.tasks.sources.broker import Delivery, Settlement
 from worker_agent.tasks.sources.message import dead_letter, parse_message
 

@@ -7,6 +7,8 @@ import logging
 from collections.abc import Sequence
 from importlib import import_module
 
+from coordinator.common.config.sections.tasks import SourceSettings
+from coordinator.common.metrics.samples import clean_note
 from coordinator.common.model import key_hash
 from coordinator.common.model.errors import BackendUnavailable, CoordinatorError, NotPrimary
 from coordinator.common.model.extras import install_advice
@@ -15,9 +17,7 @@ from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.grpc.errors import log_internal_error
 from coordinator.common.runtime.threads import in_thread
-from coordinator.features.monitoring.samples import clean_note
 from coordinator.features.tasks.router import TaskRouter
-from coordinator.features.tasks.settings import SourceSettings
 from worker_agent.cluster.state.embedded import locate_primary
 from worker_agent.cluster.state.interface import ShardHost
 from worker_agent.tasks.sources.broker import TIMEOUT_S, Broker

@@ -7,11 +7,11 @@ from typing import Annotated
 from msgspec import DecodeError, Meta, Raw, Struct, json
 
 from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.common.config.sections.tasks import SourceSettings
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.model.scope import Scope
 from coordinator.features.tasks import model
-from coordinator.features.tasks.settings import SourceSettings
 from worker_agent.tasks.sources.broker import MESSAGE_BYTES_MAX
 
 _Name = Annotated[str, Meta(min_length=1, max_length=200)]

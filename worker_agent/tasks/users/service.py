@@ -8,10 +8,10 @@ from functools import partial
 
 from coordinator.api.v1 import user_pb2, user_pb2_grpc
 from coordinator.apps.users.snapshot import export_user
+from coordinator.common.model.blob_layout import TRASH
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, TimedOut
 from coordinator.common.model.keys import key_hash
 from coordinator.common.runtime.grpc.handlers import Context
-from coordinator.features.blobs.layout import TRASH
 from worker_agent.cluster.blobs.bucket import check_writable
 from worker_agent.cluster.blobs.store import BlobRows
 from worker_agent.cluster.shards.upkeep import DiskUpkeep

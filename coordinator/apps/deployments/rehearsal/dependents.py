@@ -15,12 +15,12 @@ from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.schedule_pb2 import CountSchedulesRequest, CountSchedulesResponse, ScheduleCount
 from coordinator.apps.schedules.counts import count_schedules
 from coordinator.common.console.session import Session
+from coordinator.common.model.cron import APP_SOURCE, CONFIG_SOURCE
 from coordinator.common.model.errors import CoordinatorError, DefiniteError, UnknownTask
 from coordinator.common.model.formatting import format_names
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.retry import may_retry
 from coordinator.features.cron.client import CronClient
-from coordinator.features.cron.model import APP_SOURCE, CONFIG_SOURCE
 from coordinator.features.tasks.client import open_router
 from coordinator.features.tasks.model import catalog_of, find_definition
 from coordinator.features.tasks.schemas import compile_schema

@@ -10,9 +10,9 @@ from urllib.parse import unquote, urlsplit
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.config.loader import worker_settings
 from coordinator.common.config.schema import list_options
+from coordinator.common.config.sections.blobs import BlobSettings
 from coordinator.common.config.settings import ClusterConfig, DiscoverySettings, WorkerSettings
 from coordinator.common.tls.constraints import with_constraints
-from coordinator.features.blobs.settings import BlobSettings
 
 MASTER_SECTIONS = (
     "alerts",

@@ -12,10 +12,10 @@ from coordinator.common.console.session import Command, Session, now_unix_ms, pa
 from coordinator.common.console.times import MOMENT
 from coordinator.common.model import WallMs
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
+from coordinator.common.schedule.parser import compile_schedule
 from coordinator.features.cron.cli.completion import JOB
 from coordinator.features.cron.cli.formatting import OPEN
 from coordinator.features.cron.client import CronClient
-from coordinator.features.cron.schedule.parser import compile_schedule
 
 TIMES_MAX = 10_000
 POLL_S = 0.2

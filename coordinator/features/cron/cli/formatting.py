@@ -14,9 +14,9 @@ from coordinator.common.console.session import now_unix_ms
 from coordinator.common.console.table import Column, facts, paragraph, table
 from coordinator.common.model import WallMs
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.schedule.daylight_saving import DAY_S, clock_note, next_clock_note
+from coordinator.common.schedule.parser import Schedule, compile_schedule, load_zone, split_zone
 from coordinator.features.cron.codec import job_spec_from_proto
-from coordinator.features.cron.schedule.daylight_saving import DAY_S, clock_note, next_clock_note
-from coordinator.features.cron.schedule.parser import Schedule, compile_schedule, load_zone, split_zone
 
 COLUMNS = (
     Column("JOB"),

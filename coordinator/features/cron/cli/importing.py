@@ -12,10 +12,10 @@ from coordinator.common.config.schema import to_table
 from coordinator.common.console.output import echo, yaml_text
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.schedule.parser import load_zone
 from coordinator.features.cron.importing.conversion import Conversion
 from coordinator.features.cron.importing.crontab import convert_crontab
 from coordinator.features.cron.importing.kubernetes import convert_manifests
-from coordinator.features.cron.schedule.parser import load_zone
 
 
 @click.command("import", cls=Command)

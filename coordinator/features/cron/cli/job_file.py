@@ -13,11 +13,11 @@ from typing import Any
 
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.reader import read_settings
+from coordinator.common.config.sections.cron import CronSettings, JobList
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.documents import load_document
+from coordinator.common.model.cron import CronJobSpec
 from coordinator.common.model.errors import ConfigError
-from coordinator.features.cron.model import CronJobSpec
-from coordinator.features.cron.settings import CronSettings, JobList
 
 FORMAT_HINT = "write a list called `jobs`, each with `id`, `schedule`, and `command`, `python` or `task`"
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field, replace
 
+from coordinator.common.model.cron import CronJobSpec
 from coordinator.common.model.options import DAY_S
 from coordinator.features.cron.job_specs import check_job_spec
-from coordinator.features.cron.model import CronJobSpec
 
 NO_TIMEOUT_S = 30.0 * DAY_S
 """The timeout given to an imported job that had none. It is the longest that a job can have."""

@@ -7,9 +7,9 @@ import shlex
 from collections.abc import Mapping
 from pathlib import PurePosixPath
 
+from coordinator.common.model.cron import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.common.model.keys import key_hash
 from coordinator.features.cron.importing.conversion import NO_TIMEOUT_S, Conversion
-from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 
 _VARIABLE = re.compile(r"""([A-Za-z_]\w*)\s*=\s*(["']?)(.*)\2""")
 _UNSUPPORTED_VARIABLES = {

@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from coordinator.common.model.cron import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.features.cron.importing.conversion import NO_TIMEOUT_S, Conversion
-from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 
 _OVERLAP = {"Allow": OverlapPolicy.ALLOW, "Forbid": OverlapPolicy.SKIP, "Replace": OverlapPolicy.CANCEL_PREVIOUS}
 _FIELD_RANGES = ((0, 59), (0, 23), (1, 31), (1, 12), (0, 6))

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from coordinator.api.v1 import command_pb2
+from coordinator.common.model.cron import Launch
 from coordinator.features.cron.launches.reports import Report
-from coordinator.features.cron.model import Launch
 
 
 def report(report: Report, retry_at_ms: int) -> command_pb2.Command:

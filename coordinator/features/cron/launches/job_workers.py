@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from coordinator.common.model import NodeState
+from coordinator.common.model.cron import CatchUpPolicy, CronJob
 from coordinator.core.machine.state import State
-from coordinator.features.cron.model import CatchUpPolicy, CronJob
 
 
 def serving_workers(state: State, job: CronJob) -> list[str]:

@@ -10,9 +10,9 @@ from collections.abc import Iterable, Iterator
 from typing import TypeAlias, TypeVar
 
 from coordinator.common.model import WallMs
+from coordinator.common.model.cron import Launch, LaunchState
 from coordinator.core.machine.state import State
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchKey
-from coordinator.features.cron.model import Launch, LaunchState
 
 Member = TypeVar("Member")
 _Priority: TypeAlias = tuple[int, WallMs, LaunchKey]

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.model import WallMs
+from coordinator.common.model.cron import Launch, LaunchState
 from coordinator.core.control.interface import SendToNode
 from coordinator.features.cron.machine.tables import LaunchKey
-from coordinator.features.cron.model import Launch, LaunchState
 
 FINAL_STATES = (
     types_pb2.LAUNCH_STATE_SUCCEEDED,

@@ -19,8 +19,8 @@ to 1.1 to spread out jobs that failed together. The factor is a hash of the laun
 from __future__ import annotations
 
 from coordinator.common.model import HASH_SPACE, WallMs, key_hash
+from coordinator.common.model.cron import CronJob, CronJobSpec, Launch, LaunchState, RetryPolicy
 from coordinator.common.runtime.backoff import backoff_s
-from coordinator.features.cron.model import CronJob, CronJobSpec, Launch, LaunchState, RetryPolicy
 
 JITTER_FRACTION = 0.1
 """Maximum jitter, as a fraction of the retry delay."""

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from coordinator.common.model import Monotonic, Node, NodeState
+from coordinator.common.model.cron import Launch, LaunchState
 from coordinator.core.control.interface import Action
 from coordinator.features.cron.launches.reports import Report, build_ack, evaluate_report
-from coordinator.features.cron.model import Launch, LaunchState
 
 
 @dataclass(slots=True)

@@ -33,6 +33,7 @@ from collections.abc import Callable, Iterable
 from coordinator.api.v1 import command_pb2, session_pb2
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.cron import COMMIT_AHEAD_MS, CronJob, Launch, LaunchState, LaunchTrigger
 from coordinator.common.model.formatting import format_names
 from coordinator.common.model.problem import WorkerProblem
 from coordinator.core.control.interface import Action, Tokens
@@ -64,7 +65,6 @@ from coordinator.features.cron.launches.tracked_attempt import (
 from coordinator.features.cron.launches.worker_slots import WorkerSlots
 from coordinator.features.cron.machine.skipped import EDITED, pause_reason
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged, LaunchKey
-from coordinator.features.cron.model import COMMIT_AHEAD_MS, CronJob, Launch, LaunchState, LaunchTrigger
 from coordinator.features.cron.scheduler.commit_ahead import is_unscheduled, start_in_ms
 from coordinator.features.cron.scheduler.overlap import may_begin, superseded, was_committed_without_slot
 

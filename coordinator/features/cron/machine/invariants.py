@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+from coordinator.common.model.cron import LaunchState
 from coordinator.core.machine.state import State
 from coordinator.features.cron.machine.skipped import SKIPPED_INTERVALS_MAX
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
-from coordinator.features.cron.model import LaunchState
 
 
 def validate(state: State) -> None:

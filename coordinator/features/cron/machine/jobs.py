@@ -12,6 +12,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from coordinator.api.v1 import command_pb2
+from coordinator.common.model.cron import API_SOURCE, APP_SOURCE, CronJob, CronJobSpec
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.nodes import check_name
@@ -19,7 +20,6 @@ from coordinator.features.cron.codec import job_spec_from_proto
 from coordinator.features.cron.machine.launches import cancel_unstarted
 from coordinator.features.cron.machine.skipped import JOB_PAUSED, skip_reason, skip_until_now
 from coordinator.features.cron.machine.tables import JOBS, drop_job, put_job, require_job
-from coordinator.features.cron.model import API_SOURCE, APP_SOURCE, CronJob, CronJobSpec
 
 
 def _check_spec(spec: CronJobSpec) -> None:

@@ -34,13 +34,13 @@ from itertools import pairwise
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import WallMs
 from coordinator.common.model.cluster import ON_HOLD, ON_HOLD_ADVICE
+from coordinator.common.model.cron import CronJob, Launch, LaunchAttempt, LaunchState, LaunchTrigger
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.core.machine.draft import Draft
 from coordinator.features.cron.launches.retries import should_retry_loss
 from coordinator.features.cron.machine.rewind import launch_time_ms
 from coordinator.features.cron.machine.skipped import move_watermark, pause_reason
 from coordinator.features.cron.machine.tables import LAUNCH_TIMES, LAUNCHES, put_job, put_launch, require_job
-from coordinator.features.cron.model import CronJob, Launch, LaunchAttempt, LaunchState, LaunchTrigger
 from coordinator.features.cron.scheduler.overlap import OverlapAction, evaluate_overlap
 
 OUTPUT_BYTES_MAX = 64 * 1024

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import ClusterSettings
+from coordinator.common.model.cron import LaunchState
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.core.machine.draft import Draft
 from coordinator.features.cron.machine.launches import cancel_launch, cancel_unstarted, lose_launch
 from coordinator.features.cron.machine.skipped import ALL_PAUSED, skip_until_now
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, put_job
-from coordinator.features.cron.model import LaunchState
 
 KEPT_S_MAX = 3660 * 86_400
 """The longest allowed retention of launch history (`launches_kept_s`), in seconds: ten years.

@@ -10,10 +10,10 @@ from dataclasses import replace
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import WallMs
+from coordinator.common.model.cron import CronJob
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.core.machine.draft import Draft
 from coordinator.features.cron.machine.tables import LAUNCH_TIMES, LAUNCHES, drop_launches, put_job, require_job
-from coordinator.features.cron.model import CronJob
 
 KEY_OFFSET_MS_MAX = 999
 """Maximum milliseconds added to a launch's key when its scheduled time recurs after the clock was set back.

@@ -17,8 +17,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from coordinator.common.model import ClusterSettings, WallMs
+from coordinator.common.model.cron import CronJob, SkippedInterval
 from coordinator.core.machine.draft import Draft
-from coordinator.features.cron.model import CronJob, SkippedInterval
 
 JOB_PAUSED = "the job was paused"
 ALL_PAUSED = "all jobs were paused"

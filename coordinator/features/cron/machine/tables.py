@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from coordinator.api.v1.catalog_pb2 import Loop
 from coordinator.common.model import WallMs
+from coordinator.common.model.cron import CronJob, Launch, LaunchState
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.state import RowChanged, State
@@ -20,7 +21,6 @@ from coordinator.features.cron.codec import (
     launch_to_proto,
     loop_to_proto,
 )
-from coordinator.features.cron.model import CronJob, Launch, LaunchState
 from coordinator.features.tasks import catalog
 
 LAUNCHES_PRUNED_AT_ONCE_MAX = 100

@@ -16,7 +16,7 @@ import heapq
 from collections.abc import Callable
 
 from coordinator.common.model import Monotonic
-from coordinator.features.cron.model import CronJob
+from coordinator.common.model.cron import CronJob
 
 ROUND_LAUNCHES_MAX = 25
 """A master handles a round in one iteration of its loop, and needs about 0.3 ms for each launch."""

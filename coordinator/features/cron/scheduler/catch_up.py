@@ -22,8 +22,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from coordinator.common.model import WallMs
-from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec
-from coordinator.features.cron.schedule.parser import Schedule, format_wall
+from coordinator.common.model.cron import CatchUpPolicy, CronJobSpec
+from coordinator.common.schedule.parser import Schedule, format_wall
 
 MISSED_RECORDS_MAX = 100
 MISSED_COUNT_MAX = 1_000

@@ -14,9 +14,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from coordinator.common.model import Monotonic
+from coordinator.common.model.cron import CronJob
+from coordinator.common.schedule.parser import Schedule
 from coordinator.core.control.timers import Moment
-from coordinator.features.cron.model import CronJob
-from coordinator.features.cron.schedule.parser import Schedule
 from coordinator.features.cron.scheduler.catch_up import CatchUpPlan, TimeCounter, make_plan
 
 TIMES_PER_SLICE = 1_000

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.cron import CronJob
 from coordinator.core.control.timers import Moment
-from coordinator.features.cron.model import CronJob
 
 STEP_MS_MIN = 1_000
 """Milliseconds that the wall clock must gain or lose against the monotonic clock to count as a step (a jump)."""

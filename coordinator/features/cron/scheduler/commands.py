@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.model import WallMs
-from coordinator.features.cron.model import CronJob, LaunchState
+from coordinator.common.model.cron import CronJob, LaunchState
 
 
 def commit(job: CronJob, scheduled_at_ms: WallMs, worker: str) -> command_pb2.Command:

@@ -27,9 +27,9 @@ early launch.
 from __future__ import annotations
 
 from coordinator.common.model import WallMs
+from coordinator.common.model.cron import CronJob, Launch, LaunchState
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.cron.model import CronJob, Launch, LaunchState
-from coordinator.features.cron.schedule.parser import compile_schedule
+from coordinator.common.schedule.parser import compile_schedule
 
 BATCH_WINDOW_MS = 100
 

@@ -32,8 +32,10 @@ from collections.abc import Iterable, Sequence
 from coordinator.api.v1 import command_pb2
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.cron import COMMIT_AHEAD_MS, CronJob, LaunchState
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.problem import WorkerProblem
+from coordinator.common.schedule.parser import Schedule, compile_schedule
 from coordinator.core.control.interface import (
     Action,
     Applied,
@@ -60,8 +62,6 @@ from coordinator.features.cron.launches.reports import Report
 from coordinator.features.cron.launches.retries import survives_loss
 from coordinator.features.cron.launches.tracker import RETRY_S, LaunchTracker
 from coordinator.features.cron.machine.tables import JOBS, JobChanged, LaunchChanged, LaunchKey
-from coordinator.features.cron.model import COMMIT_AHEAD_MS, CronJob, LaunchState
-from coordinator.features.cron.schedule.parser import Schedule, compile_schedule
 from coordinator.features.cron.scheduler import commands, rewind
 from coordinator.features.cron.scheduler.backlog import BacklogPacer
 from coordinator.features.cron.scheduler.catch_up import CatchUpPlan

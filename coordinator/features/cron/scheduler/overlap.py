@@ -26,8 +26,8 @@ import enum
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from coordinator.features.cron.model import CronJobSpec, Launch, LaunchState, LaunchTrigger, OverlapPolicy
-from coordinator.features.cron.schedule.parser import format_wall
+from coordinator.common.model.cron import CronJobSpec, Launch, LaunchState, LaunchTrigger, OverlapPolicy
+from coordinator.common.schedule.parser import format_wall
 
 
 class OverlapAction(enum.Enum):

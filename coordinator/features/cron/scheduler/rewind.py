@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import WallMs
-from coordinator.features.cron.model import CronJob
-from coordinator.features.cron.schedule.parser import Schedule
+from coordinator.common.model.cron import CronJob
+from coordinator.common.schedule.parser import Schedule
 
 REWIND_MS_MIN = 30_000
 """How far a job's `closed_until_ms` must be ahead of the wall clock before it is moved back, in milliseconds.

@@ -18,9 +18,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from coordinator.common.model import WallMs
+from coordinator.common.model.cron import CronJob, SkippedInterval
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.cron.model import CronJob, SkippedInterval
-from coordinator.features.cron.schedule.parser import compile_schedule
+from coordinator.common.schedule.parser import compile_schedule
 from coordinator.features.cron.scheduler.catch_up import TimeCounter, summarize_times
 
 SKIP_RECORDS_MAX = 20

@@ -11,9 +11,9 @@ import math
 from collections.abc import Iterable
 
 from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.cron import Launch
 from coordinator.core.machine.state import State
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
-from coordinator.features.cron.model import Launch
 from coordinator.features.cron.scheduler.overlap import is_only_late, is_throttled
 
 ON_TIME_MS = 5_000

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from coordinator.common.model import Monotonic, WallMs
-from coordinator.features.cron.model import CronJobSpec
-from coordinator.features.cron.schedule.parser import Schedule
+from coordinator.common.model.cron import CronJobSpec
+from coordinator.common.schedule.parser import Schedule
 from coordinator.features.cron.scheduler.catch_up import CatchUpPlan
 
 

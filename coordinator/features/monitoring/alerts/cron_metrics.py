@@ -7,12 +7,12 @@ from collections import Counter
 
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
 from coordinator.common.metrics.registry import CLUSTER
+from coordinator.common.model.cron import LaunchState
 from coordinator.common.model.formatting import format_names
 from coordinator.core.machine.state import Transition
 from coordinator.core.serving import Master
 from coordinator.features.cron.launches.job_workers import serving_workers
 from coordinator.features.cron.machine.tables import JOBS, LaunchChanged
-from coordinator.features.cron.model import LaunchState
 from coordinator.features.cron.status import failing_jobs
 from coordinator.features.monitoring.monitor import Monitor
 

@@ -25,13 +25,13 @@ from coordinator.api.v1.alert_types_pb2 import (
     UpdateAlerts,
 )
 from coordinator.api.v1.command_pb2 import Command
+from coordinator.common.config.sections.alerts import AlertSettings
 from coordinator.common.model import NodeState
 from coordinator.common.model.options import DAY_S
 from coordinator.core.machine.state import State
 from coordinator.features.monitoring.alerts.machine import ALERTS, GROUPS, SILENCES
 from coordinator.features.monitoring.alerts.messages import TEST_RULE, firing_message, resolved_message
 from coordinator.features.monitoring.alerts.rules import effective_rules
-from coordinator.features.monitoring.alerts.settings import AlertSettings
 
 CLUSTER = "cluster"
 """The subject of a cluster-wide alert."""

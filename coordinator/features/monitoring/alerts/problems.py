@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from coordinator.api.v1.alert_types_pb2 import AlertRule
+from coordinator.common.config.sections.alerts import AlertSettings
 from coordinator.common.model import NodeState, WallMs
 from coordinator.common.model.formatting import format_duration, format_names
 from coordinator.core.machine.state import State
@@ -13,7 +14,6 @@ from coordinator.features.monitoring.alerts.evaluation import CLUSTER, Condition
 from coordinator.features.monitoring.alerts.machine import ALERTS
 from coordinator.features.monitoring.alerts.observation import observe
 from coordinator.features.monitoring.alerts.rules import CAUSES, STANDARD_CHANNELS, SYMPTOMS
-from coordinator.features.monitoring.alerts.settings import AlertSettings
 from coordinator.features.monitoring.monitor import Monitor
 
 _IN_STATUS_ALREADY = frozenset(

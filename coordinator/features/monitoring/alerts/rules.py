@@ -8,17 +8,17 @@ from graphlib import CycleError, TopologicalSorter
 
 from coordinator.api.v1.alert_types_pb2 import AlertRule, ChangeAlertRules
 from coordinator.common.metrics.expression import check_expression, parse
-from coordinator.common.metrics.registry import SCOPES, parse_scope
-from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.options import DAY_S, check_id
-from coordinator.core.machine.state import State
-from coordinator.features.monitoring.alerts.machine import RULES, RULES_MAX
-from coordinator.features.monitoring.provider import (
+from coordinator.common.metrics.provider import (
     PROVIDER_FAILING,
     PROVIDER_HANGING,
     PROVIDER_SLOW,
     PROVIDER_UNAVAILABLE,
 )
+from coordinator.common.metrics.registry import SCOPES, parse_scope
+from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.options import DAY_S, check_id
+from coordinator.core.machine.state import State
+from coordinator.features.monitoring.alerts.machine import RULES, RULES_MAX
 
 SEVERITIES = ("info", "warning", "critical")
 STANDARD_CHANNELS = ("slack", "email", "pagerduty")

@@ -12,10 +12,10 @@ from collections.abc import Mapping
 
 from coordinator.api.v1.metrics_pb2 import GetAvailabilityResponse, Histogram
 from coordinator.api.v1.session_pb2 import Heartbeat, NodeMetrics
+from coordinator.common.metrics.slices import REQUEST_S_MAX, SLICE_MS, Key, encode
 from coordinator.core.machine.shard_summary import summarize_shards, unserved_primaries
 from coordinator.core.machine.state import State
 from coordinator.features.monitoring.histograms import store
-from coordinator.features.monitoring.histograms.slices import REQUEST_S_MAX, SLICE_MS, Key, encode
 from coordinator.features.monitoring.history import DAY_MS, History
 from coordinator.features.tasks import catalog
 

@@ -13,6 +13,7 @@ from coordinator.api.v1.metrics_pb2 import GetHistogramChangesRequest
 from coordinator.api.v1.metrics_pb2_grpc import MetricsServiceStub
 from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.common.metrics.registry import CLUSTER, PERCENTILES, Subject
+from coordinator.common.metrics.slices import Collector
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.runtime.ticks import next_tick
@@ -20,7 +21,6 @@ from coordinator.core.machine.state import State
 from coordinator.core.serving import Master
 from coordinator.features.monitoring.aggregator import STALE_REPORTS, STALE_S_MIN
 from coordinator.features.monitoring.histograms import availability, store
-from coordinator.features.monitoring.histograms.slices import Collector
 from coordinator.features.monitoring.monitor import CALL_TIMEOUT_S, REFRESH_S, Monitor
 
 T = TypeVar("T")

@@ -5,9 +5,9 @@ from __future__ import annotations
 from coordinator.api.v1.metrics_pb2 import GetLatencyRequest, GetLatencyResponse
 from coordinator.common.metrics.buckets import PERCENTS, percentiles_ms
 from coordinator.common.metrics.registry import LATENCIES, PERCENTILES, MetricScope
+from coordinator.common.metrics.slices import SLA, SLICE_MS
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.monitoring.histograms import store
-from coordinator.features.monitoring.histograms.slices import SLA, SLICE_MS
 from coordinator.features.monitoring.history import History, Points
 from coordinator.features.tasks.model import CLASSES, parse_priority
 

@@ -13,8 +13,8 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from coordinator.api.v1.metrics_pb2 import GetHistogramChangesResponse, Histogram
+from coordinator.common.metrics.slices import SLICE_MS, Key, decode
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.monitoring.histograms.slices import SLICE_MS, Key, decode
 from coordinator.features.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, History
 
 RETENTION_MS = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from coordinator.common.config.scaling import describe_unknown_pool
+from coordinator.common.config.sections.scaling import describe_unknown_pool
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.core.machine.state import State
 from coordinator.features.auth.enrolment.machine import ENROLMENTS

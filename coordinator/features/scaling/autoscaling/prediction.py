@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from coordinator.api.v1.scaling_pb2 import DemandForecast
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.model.options import DAY_S
 from coordinator.features.scaling.autoscaling.deciding.inputs import FORECAST_HORIZON_S
 

@@ -7,7 +7,7 @@ from statistics import fmean
 
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.scaling_types_pb2 import ScalePool
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.model.scaling import Cause
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master

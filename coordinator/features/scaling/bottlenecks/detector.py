@@ -12,11 +12,11 @@ from typing import Protocol
 
 from coordinator.api.v1.bottleneck_pb2 import Bottleneck, BottleneckIndicator
 from coordinator.api.v1.bottleneck_types_pb2 import SetBottleneck
+from coordinator.common.config.sections.bottlenecks import BottleneckSettings, Signature
 from coordinator.common.metrics.expression import Expression, parse
 from coordinator.common.metrics.registry import MetricScope, Subject
 from coordinator.core.machine.state import State
 from coordinator.features.scaling.bottlenecks.machine import BOTTLENECKS
-from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings, Signature
 
 PENDING, ACTIVE, CLEARING = "pending", "active", "clearing"
 NO_DATA_S = 60.0

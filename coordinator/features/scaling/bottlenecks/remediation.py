@@ -14,6 +14,7 @@ from coordinator.api.v1.bottleneck_types_pb2 import Remediate, Remediation
 from coordinator.api.v1.catalog_pb2 import AppInstance, CacheSwitches
 from coordinator.api.v1.provisioning_types_pb2 import ReplaceInstance
 from coordinator.api.v1.scaling_types_pb2 import ScalePool
+from coordinator.common.config.sections.bottlenecks import CPU, DISK, GPT, MEMORY, NETWORK, PROVIDER
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.metrics.expression import parse
 from coordinator.common.metrics.registry import Subject
@@ -23,7 +24,6 @@ from coordinator.features.scaling.autoscaling.measuring.obstacles import SHARD_L
 from coordinator.features.scaling.autoscaling.requests import plan_scale_out
 from coordinator.features.scaling.bottlenecks.detector import ACTIVE, PENDING, Metrics
 from coordinator.features.scaling.bottlenecks.machine import RESTART, SCALE_OUT, TUNE_CACHE, is_cooling_down
-from coordinator.features.scaling.bottlenecks.settings import CPU, DISK, GPT, MEMORY, NETWORK, PROVIDER
 from coordinator.features.scaling.provisioning.machine import MANAGED_INSTANCES
 from coordinator.features.scaling.provisioning.status import pool_status
 from coordinator.features.tasks.catalog import INSTANCES

@@ -9,6 +9,7 @@ from coordinator.api.v1.bottleneck_pb2 import Bottleneck, ListBottlenecksRequest
 from coordinator.api.v1.bottleneck_pb2_grpc import BottleneckServiceServicer, add_BottleneckServiceServicer_to_server
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE, CONSISTENCY_STALE
 from coordinator.api.v1.command_pb2 import Command
+from coordinator.common.config.sections.bottlenecks import SIGNATURES
 from coordinator.common.model.errors import CoordinatorError, NoLeader
 from coordinator.core.serving import Call, Master, ServerPart, Service, require_leader
 from coordinator.features.monitoring.monitor import Monitor
@@ -17,7 +18,6 @@ from coordinator.features.scaling.bottlenecks.detector import Detector
 from coordinator.features.scaling.bottlenecks.machine import REMEDIATIONS
 from coordinator.features.scaling.bottlenecks.pipelines import analyze_pipelines
 from coordinator.features.scaling.bottlenecks.remediation import plan_remediations
-from coordinator.features.scaling.bottlenecks.settings import SIGNATURES
 
 COMMANDS_MAX = 200
 """The most Raft commands that one evaluation submits. The next evaluation produces the rest again.

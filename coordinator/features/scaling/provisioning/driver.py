@@ -17,6 +17,7 @@ from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.provisioning_types_pb2 import ReplaceInstance
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.join_token import JOIN_TOKEN_VARIABLE
+from coordinator.common.runtime.stopping import is_stopping
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import IDLE_INTERVAL_S
 from coordinator.core.machine.state import State
@@ -34,7 +35,6 @@ from coordinator.features.scaling.provisioning.provisioners.interface import (
     Provisioner,
     make_provisioner,
 )
-from coordinator.features.scaling.provisioning.stopping import is_stopping
 from coordinator.features.tasks.catalog import INSTANCES
 from coordinator.features.tasks.model import DEFAULT_SLOTS
 

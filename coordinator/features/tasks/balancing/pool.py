@@ -20,6 +20,7 @@ from statistics import fmean
 from cachetools import LRUCache
 
 from coordinator.api.v1 import dispatch_pb2
+from coordinator.common.config.sections.tasks import PoolSettings
 from coordinator.features.tasks.balancing.algorithms import (
     ALGORITHMS,
     GREEDY,
@@ -30,7 +31,6 @@ from coordinator.features.tasks.balancing.algorithms import (
     unit_hash,
     weights_of,
 )
-from coordinator.features.tasks.settings import PoolSettings
 
 __all__ = ["PoolBalancer", "RouteRequest"]
 

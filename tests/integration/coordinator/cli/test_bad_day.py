@@ -17,12 +17,12 @@ import pytest
 from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
 from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.client import ClusterClient
+from coordinator.common.config.sections.backup import BackupSettings
+from coordinator.common.config.sections.blobs import BlobSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.keys import GENERATION_KEY, TIMER_PREFIX
 from coordinator.features.backups.location import Location
-from coordinator.features.backups.settings import BackupSettings
-from coordinator.features.blobs.settings import BlobSettings
 from coordinator.local.daemons import running_with
 from coordinator.local.errors import LocalError
 from coordinator.local.local_cluster import LocalCluster

@@ -11,10 +11,10 @@ import pytest
 
 from coordinator.client import ClusterClient, connect
 from coordinator.common.config.loader import render
-from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
+from coordinator.common.config.sections.backup import BackupSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.backups.location import Location
-from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.tasks.model import DEFAULT_SLOTS
 from tests.support.cluster import Cluster
 from tests.support.forking import run_clusterctl

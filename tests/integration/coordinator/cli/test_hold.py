@@ -14,11 +14,11 @@ import pytest
 from coordinator.api import records
 from coordinator.cli.main import run
 from coordinator.client import Refused
-from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
+from coordinator.common.config.sections.alerts import AlertSettings, ChannelSettings
+from coordinator.common.config.sections.backup import BackupSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings
+from coordinator.common.config.sections.tasks import SourceSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.backups.settings import BackupSettings
-from coordinator.features.monitoring.alerts.settings import AlertSettings, ChannelSettings
-from coordinator.features.tasks.settings import SourceSettings
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until

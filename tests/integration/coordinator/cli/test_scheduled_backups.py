@@ -17,15 +17,15 @@ from coordinator.cli.backup.file import read_backup
 from coordinator.cli.main import cli
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import load, parse, render
+from coordinator.common.config.sections.backup import BackupSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import SystemClock
+from coordinator.common.model.cron import CronJobSpec
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.tls.certificates import create_ca
 from coordinator.core.machine.backup import NONCE_DIGITS
 from coordinator.features.backups.location import Location, new_backup
 from coordinator.features.backups.schedule import EXPECTED_NAME
-from coordinator.features.backups.settings import BackupSettings
-from coordinator.features.cron.model import CronJobSpec
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster, restart_with
 from tests.support.samples import blocks

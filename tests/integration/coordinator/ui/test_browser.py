@@ -19,12 +19,12 @@ from playwright.async_api import Browser, Locator, Page, async_playwright, expec
 from coordinator.api.records import AlertRule
 from coordinator.apps.threads.calls import File
 from coordinator.client import ClusterClient
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.bottlenecks import BottleneckSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.cron import CronJobSpec
 from coordinator.common.model.errors import Refused
 from coordinator.features.auth.tokens.sign_in import sign_in_link
-from coordinator.features.cron.model import CronJobSpec
-from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
 from coordinator.local.dashboard import running_dashboard
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.accessibility import serious_faults

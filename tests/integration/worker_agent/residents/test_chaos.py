@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from coordinator.client import ClusterClient, connect
-from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.local.daemons import program
 from coordinator.local.local_cluster import LocalCluster, make_config

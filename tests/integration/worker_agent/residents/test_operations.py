@@ -13,8 +13,8 @@ from coordinator.api.conversion import to_proto
 from coordinator.api.records import ResidentInfo
 from coordinator.client import ClusterClient
 from coordinator.common.config.environment import CONFIG_VARIABLE
-from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.sdk import LlmSettings, PriceSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import TaskFailed
 from coordinator.common.model.scope import Scope

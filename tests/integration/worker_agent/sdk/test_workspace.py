@@ -9,7 +9,7 @@ from typing import Any
 import psutil
 import pytest
 
-from coordinator.features.blobs.settings import BlobSettings
+from coordinator.common.config.sections.blobs import BlobSettings
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import unique_name

@@ -27,10 +27,10 @@ from coordinator.client import (
     TaskFailed,
     mint_user_token,
 )
+from coordinator.common.config.sections.blobs import BlobSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import daemon_credentials, open_channel
-from coordinator.features.blobs.settings import BlobSettings
 from coordinator.local.local_cluster import LocalCluster
 from coordinator.local.quickstart import with_cross_user_instances
 from tests.support.app_cluster import app_cluster, wait_for_instances

@@ -16,8 +16,8 @@ from redis import Redis
 
 from coordinator.api.records import TaskInfo
 from coordinator.client import ClusterClient, QuotaExceeded, TaskHandle
+from coordinator.common.config.sections.tasks import PoolSettings, SourceSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.tasks.settings import PoolSettings, SourceSettings
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import unique_name

@@ -17,10 +17,10 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.records import TaskInfo
+from coordinator.common.config.sections.tasks import PoolSettings, TaskSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.tasks.client import TaskHandle
 from coordinator.features.tasks.model import DEFAULT_SLOTS
-from coordinator.features.tasks.settings import PoolSettings, TaskSettings
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.owners import owner_of

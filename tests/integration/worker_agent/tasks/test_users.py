@@ -15,9 +15,9 @@ from coordinator.api.v1.state_pb2 import ScanRequest
 from coordinator.apps.threads.model import channel_directory_users
 from coordinator.cli.main import cli
 from coordinator.client import ClusterClient, CoordinatorError, CorruptData, ErasureIncomplete, Refused, TaskNotFound
+from coordinator.common.config.sections.tasks import PoolSettings
 from coordinator.common.config.settings import ClusterConfig, StateSettings
 from coordinator.common.model.keys import GENERATION_KEY
-from coordinator.features.tasks.settings import PoolSettings
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.large import noise

@@ -30,19 +30,19 @@ from coordinator.cli.nodes import node_text, nodes_table
 from coordinator.cli.shards import shards_table
 from coordinator.cli.status import status_text
 from coordinator.common.config.loader import render
+from coordinator.common.config.sections.cron import CronSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console import formatting
 from coordinator.common.console.output import multiline
 from coordinator.common.console.progress import Progress, wait_until
 from coordinator.common.console.structure import to_plain
 from coordinator.common.console.table import WIDTH, Column, facts, paragraph, table
+from coordinator.common.model.cron import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.common.model.errors import ConfigError
 from coordinator.core import machine
 from coordinator.features.cron.cli.formatting import jobs_text, launches_table
 from coordinator.features.cron.cli.job_file import load_jobs, parse_jobs
 from coordinator.features.cron.codec import job_spec_to_proto
-from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
-from coordinator.features.cron.settings import CronSettings
 from tests.support.fakes.session import FakeSession
 from tools.dev.environment import ROOT
 

@@ -11,10 +11,10 @@ from coordinator.cli.diagnosis.checks import DAY_MS, evaluate
 from coordinator.cli.diagnosis.report import build_report
 from coordinator.cli.diagnosis.survey import ClockSample, DaemonFacts, Survey
 from coordinator.common.config.sdk import LlmSettings
+from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.runtime.build import build_version
 from coordinator.common.tls.certificates import Role
-from coordinator.features.tasks.settings import TaskSettings
 from coordinator.features.tasks.summary import QueueSummary
 
 MASTERS = ("m1", "m2", "m3")

@@ -16,8 +16,8 @@ from coordinator.cli.drain import REFRESH_S, SETTLE_S, DrainMonitor
 from coordinator.cli.join_leave import wait_drained
 from coordinator.cli.nodes import nodes_table
 from coordinator.common.console.formatting import local_time
+from coordinator.common.model.cron import CronJobSpec, RetryPolicy
 from coordinator.features.cron.codec import job_spec_to_proto
-from coordinator.features.cron.model import CronJobSpec, RetryPolicy
 from coordinator.local.errors import LocalError
 from tests.support.fakes.session import FakeSession
 

@@ -7,6 +7,7 @@ from immutables import Map
 
 from coordinator.api.v1 import command_pb2, snapshot_pb2
 from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.cron import CronJob, CronJobSpec
 from coordinator.common.model.errors import UpgradeRequired
 from coordinator.core.control.feature import ControlPart, Subscription, control_parts
 from coordinator.core.control.interface import Applied, Event, HeartbeatReceived, Reaction
@@ -17,7 +18,6 @@ from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.core.machine.state import State
 from coordinator.core.machine.validate import validate
 from coordinator.features.cron.machine.tables import JOBS, JobChanged
-from coordinator.features.cron.model import CronJob, CronJobSpec
 from tests.support.drivers.control import heartbeat
 from tests.support.drivers.machine import START_MS, MachineDriver
 from tests.unit.coordinator.core.control.test_leader import Scene

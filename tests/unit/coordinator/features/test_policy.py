@@ -3,11 +3,11 @@
 import pytest
 
 from coordinator.api.v1.policy_pb2 import AppliedPolicy
-from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
+from coordinator.common.config.sections.backup import BackupSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.features.backups.settings import BackupSettings
 from coordinator.features.policy.difference import OptionChange, TableChange, compare
 from coordinator.features.policy.machine import effective_config, stored_policy
 from coordinator.features.policy.model import Policy, parse_policy

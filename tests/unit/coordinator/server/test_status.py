@@ -14,6 +14,7 @@ from coordinator.cli.serve.readiness import describe_survival
 from coordinator.cli.status import survival_text
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import ClusterSettings, Node, NodeState, Shard, WallMs
+from coordinator.common.model.cron import CronJob, CronJobSpec
 from coordinator.common.model.problem import WorkerProblem
 from coordinator.core.control.shards.stats import CorruptCopy
 from coordinator.core.machine.state import State
@@ -21,7 +22,6 @@ from coordinator.core.placement.plan import Plan, Refusal
 from coordinator.core.placement.planner import Planner
 from coordinator.core.serving import Problem
 from coordinator.features.cron.machine.tables import JOBS
-from coordinator.features.cron.model import CronJob, CronJobSpec
 from coordinator.server.telemetry.status import StatusInputs, fill_status, problems
 
 NOW = WallMs(1_700_000_060_000)

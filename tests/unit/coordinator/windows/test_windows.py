@@ -7,6 +7,7 @@ import os
 import pytest
 
 from coordinator.cli.main import run
+from coordinator.common.config.sections.provisioner import ProvisionerSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError, Forbidden
 from coordinator.features.scaling.provisioning.provisioners.interface import (
@@ -14,7 +15,6 @@ from coordinator.features.scaling.provisioning.provisioners.interface import (
     ProvisionerError,
     make_provisioner,
 )
-from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.windows import counters
 from coordinator.windows.broker.policy import BrokerPolicy, Request, parse_policy
 from tools.dev.environment import ROOT

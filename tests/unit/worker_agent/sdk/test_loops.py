@@ -9,8 +9,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.cron import CronJobSpec
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.cron.model import CronJobSpec
 from worker_agent import App, Context
 from worker_agent.testing import AppTester
 

@@ -10,12 +10,12 @@ import pytest
 
 from coordinator.api.v1.blob_pb2 import BlobHolder, ReadBlobPartRequest, WriteBlobPartRequest
 from coordinator.api.v1.state_pb2 import Mutation
+from coordinator.common.config.sections.blobs import BlobSettings
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import CorruptData, InvalidRequest, Overloaded, PayloadTooLarge, Refused
 from coordinator.common.runtime.compression import zstd
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import PART_BYTES, Reference
-from coordinator.features.blobs.settings import BlobSettings
 from tests.support.apps.large import app, digest, noise
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent import App, Context

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from coordinator.common.config.loader import load, render
+from coordinator.common.config.sections.tasks import SourceSettings
 from coordinator.common.model.errors import BackendUnavailable, ConfigError, InvalidRequest
 from coordinator.features.blobs.reference import Reference
-from coordinator.features.tasks.settings import SourceSettings
 from coordinator.local.local_cluster import make_config
 from worker_agent.tasks.sources.host import _make_broker
 from worker_agent.tasks.sources.message import parse_message

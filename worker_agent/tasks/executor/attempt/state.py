@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from coordinator.api.v1.dispatch_pb2 import AttemptResult
+from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model import Clock
-from coordinator.features.tasks.settings import TaskSettings
 from worker_agent.cluster.telemetry.recorded import RecordedMetrics
 from worker_agent.common.protocol.requests import Wait
 from worker_agent.common.sandbox.service import Sandboxes

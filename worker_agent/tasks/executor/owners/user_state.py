@@ -14,7 +14,7 @@ from msgspec import Struct, field
 
 from coordinator.api.v1.state_pb2 import Item, LogChange, LogPage, LogRange, Mutation, ReadRequest, ScanRequest
 from coordinator.common.model.keys import SCHEDULE_PREFIX
-from coordinator.features.cron.schedule.rate import runs_per_minute
+from coordinator.common.schedule.rate import runs_per_minute
 from worker_agent.cluster.state.writes import SCAN_ITEMS_MAX
 from worker_agent.common.protocol.requests import Changes, ReadLog
 

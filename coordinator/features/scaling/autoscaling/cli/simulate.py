@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import click
 
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.console.formatting import duration
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Command, Session, pass_session

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.model.scaling import Cause
 from coordinator.features.scaling.autoscaling.deciding.inputs import Fleet
 from coordinator.features.scaling.autoscaling.model import Limit, PoolScale

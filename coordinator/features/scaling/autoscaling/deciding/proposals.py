@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from coordinator.common.config.scaling import PoolScalingSettings, ScalingRule
+from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingRule
 from coordinator.common.model.scaling import Cause
 from coordinator.features.scaling.autoscaling.deciding.inputs import FORECAST_HORIZON_S, ScalingInputs
 from coordinator.features.scaling.autoscaling.deciding.limits import Bound

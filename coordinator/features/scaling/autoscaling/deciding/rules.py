@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.common.config.scaling import (
+from coordinator.common.config.sections.scaling import (
     CPU_RULES,
     INDIRECT_RULES,
     PoolScalingSettings,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.deciding.inputs import ScalingInputs
 from coordinator.features.scaling.autoscaling.measuring.capacity import CapacityMeter
 from coordinator.features.scaling.autoscaling.measuring.demand import Demand

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.deciding.inputs import ScalingInputs
 from coordinator.features.scaling.autoscaling.deciding.scale_out_gain import PoolSample, Sides
 from coordinator.features.scaling.autoscaling.measuring.windows import MeanWindow

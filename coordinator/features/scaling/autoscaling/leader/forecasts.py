@@ -7,7 +7,7 @@ import logging
 from contextlib import suppress
 
 from coordinator.api.v1.scaling_pb2 import DemandForecast
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.metrics.registry import Subject
 from coordinator.core.serving import Master
 from coordinator.features.monitoring.monitor import Monitor

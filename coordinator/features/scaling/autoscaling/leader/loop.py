@@ -10,7 +10,8 @@ from functools import partial
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.scaling_types_pb2 import DeletePoolScale
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.provisioner import ProvisionerSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.metrics.registry import Subject
 from coordinator.common.model.errors import CoordinatorError, Refused
 from coordinator.core.machine.state import State
@@ -29,7 +30,6 @@ from coordinator.features.scaling.autoscaling.pool_names import find_unknown_poo
 from coordinator.features.scaling.autoscaling.requests import commit_decision
 from coordinator.features.scaling.provisioning.driver import Reconciler, replace_instance
 from coordinator.features.scaling.provisioning.machine import MANAGED_POOLS
-from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.features.tasks.catalog import POOLS
 
 INTERVAL_S = 1.0

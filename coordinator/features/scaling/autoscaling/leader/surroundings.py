@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import psutil
 
+from coordinator.common.config.sections.provisioner import ProvisionerSettings
 from coordinator.common.metrics.registry import Subject
 from coordinator.core.machine.shard_summary import summarize_shards
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master
 from coordinator.features.monitoring.monitor import Monitor
 from coordinator.features.scaling.autoscaling.measuring.obstacles import Surroundings
-from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.features.scaling.provisioning.status import PoolStatus
 
 LOCAL_PROVISIONERS = ("local", "windows-service")

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.model.options import DAY_S
 from coordinator.features.scaling.autoscaling.measuring.windows import MedianWindow, PeakWindow
 

@@ -6,9 +6,9 @@ import math
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.metrics.expression import parse
-from coordinator.features.monitoring.provider import PROVIDER_SLOW
+from coordinator.common.metrics.provider import PROVIDER_SLOW
 from coordinator.features.scaling.autoscaling.measuring.headroom import BurstMeter, Headroom
 from coordinator.features.scaling.autoscaling.measuring.load import BACKLOG_DRAIN_S
 from coordinator.features.scaling.autoscaling.measuring.windows import MeanWindow, PeakWindow

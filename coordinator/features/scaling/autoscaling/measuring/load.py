@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.metrics.registry import RATE_WINDOW_S
 from coordinator.features.scaling.autoscaling.measuring.windows import ChangeWindow, MeanWindow
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.measuring.windows import MedianWindow
 from coordinator.features.scaling.autoscaling.model import Limit
 

@@ -11,7 +11,7 @@ from coordinator.api.v1.scaling_types_pb2 import SHARD_WORKER_START_OUTCOME_ENDE
 from coordinator.api.v1.scaling_types_pb2 import SHARD_WORKER_START_OUTCOME_FAILED as FAILED
 from coordinator.api.v1.scaling_types_pb2 import SHARD_WORKER_START_OUTCOME_RECOVERED as RECOVERED
 from coordinator.api.v1.scaling_types_pb2 import ReportShardWorkerStart
-from coordinator.common.config.scaling import ShardScalingSettings
+from coordinator.common.config.sections.scaling import ShardScalingSettings
 from coordinator.common.model import NodeState
 from coordinator.core.machine.shard_summary import summarize_shards
 from coordinator.features.scaling.autoscaling.measuring.windows import MedianWindow

@@ -10,7 +10,7 @@ from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.enrolment_types_pb2 import CreateJoinToken, WorkerConstraints
 from coordinator.api.v1.scaling_pb2 import ShardScalingStatus
 from coordinator.api.v1.scaling_types_pb2 import StartShardWorker
-from coordinator.common.config.scaling import ShardScalingSettings
+from coordinator.common.config.sections.scaling import ShardScalingSettings
 from coordinator.common.metrics.registry import CLUSTER
 from coordinator.common.model.errors import CoordinatorError, IndefiniteError
 from coordinator.common.model.scaling import Cause

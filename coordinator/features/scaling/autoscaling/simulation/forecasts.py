@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.deciding.inputs import FORECAST_HORIZON_S
 from coordinator.features.scaling.autoscaling.forecast import Forecaster
 from coordinator.features.scaling.autoscaling.prediction import HISTORY_S, STEP_S

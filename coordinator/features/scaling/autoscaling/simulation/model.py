@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from coordinator.common.config.scaling import PoolScalingSettings, ScalingRule
+from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingRule
 from coordinator.common.metrics.expression import parse
 from coordinator.common.metrics.registry import RATE_WINDOW_S
 from coordinator.features.scaling.autoscaling.deciding.inputs import Fleet, ScalingInputs

@@ -8,7 +8,7 @@ from dataclasses import replace
 from itertools import takewhile
 from typing import Protocol
 
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.metrics.expression import WINDOW_S_MAX
 from coordinator.features.scaling.autoscaling.deciding.autoscaler import Autoscaler
 from coordinator.features.scaling.autoscaling.deciding.inputs import ScalingInputs

@@ -10,11 +10,11 @@ from typing import Protocol
 
 from coordinator.common.config.environment import PREFIX
 from coordinator.common.config.machine_files import MachineFiles
+from coordinator.common.config.sections.provisioner import ProvisionerSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.feature_list import resolve
 from coordinator.common.model.errors import IndefiniteError
 from coordinator.features.scaling.provisioning.model import pool_label
-from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 
 CALL_TIMEOUT_S = 30.0
 KINDS = {

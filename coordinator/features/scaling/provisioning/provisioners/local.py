@@ -20,7 +20,7 @@ import psutil
 
 from coordinator.common.runtime import signals
 from coordinator.common.runtime.files import make_private_directory, remove_tree
-from coordinator.features.scaling.provisioning.local_instance import LocalInstance
+from coordinator.features.auth.enrolment.local_instance import LocalInstance
 from coordinator.features.scaling.provisioning.provisioners.interface import PoolScope
 
 DIRECTORY = "_instances"

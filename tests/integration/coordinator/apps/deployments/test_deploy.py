@@ -27,11 +27,11 @@ from coordinator.cli.deploy.command import EXIT_WOULD_REFUSE
 from coordinator.client import ClusterClient, TaskHandle
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.session import Session
+from coordinator.common.model.blob_layout import RELEASES_KEY
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidArguments, Refused
 from coordinator.common.tls.certificates import Role, leaf_files
 from coordinator.common.tls.credentials import Credentials, load
 from coordinator.features.auth.enrolment.join import join_cluster
-from coordinator.features.blobs.layout import RELEASES_KEY
 from coordinator.local.daemons import program
 from tests.support import apps
 from tests.support.access import address_of, certify, error_of

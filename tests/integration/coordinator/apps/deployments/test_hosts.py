@@ -19,8 +19,8 @@ import pytest
 
 from coordinator.client import connect
 from coordinator.common.config.sdk import LlmSettings
+from coordinator.common.config.sections.backup import BackupSettings
 from coordinator.features.backups.location import Location
-from coordinator.features.backups.settings import BackupSettings
 from coordinator.local.machine import load_config, save_config
 from tests.integration.coordinator.apps.deployments.fleet import APP, Deploying, Fleet, Host, Load
 from tests.support.faults.hosts import run_on_hosts

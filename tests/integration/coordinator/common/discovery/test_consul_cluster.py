@@ -15,9 +15,9 @@ from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import render
 from coordinator.common.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
+from coordinator.common.model.cron import CronJobSpec, OverlapPolicy
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.provision import ensure
-from coordinator.features.cron.model import CronJobSpec, OverlapPolicy
 from coordinator.local.consul_agent import ConsulAgent
 from coordinator.local.daemons import Daemon
 from coordinator.local.local_cluster import LocalCluster

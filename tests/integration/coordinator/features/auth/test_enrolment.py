@@ -16,14 +16,14 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from coordinator.api.v1.enrolment_pb2 import JoinResponse
 from coordinator.cli.main import run
+from coordinator.common.config.sections.alerts import ChannelSettings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.model.cron import CronJobSpec
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Unauthenticated
 from coordinator.common.tls.certificates import Identity, Role, certificate_identity, create_signing_request
 from coordinator.common.tls.provision import ensure
 from coordinator.features.auth.enrolment.join import join_cluster, verify_response
 from coordinator.features.auth.enrolment.token import JoinToken
-from coordinator.features.cron.model import CronJobSpec
-from coordinator.features.monitoring.alerts.settings import ChannelSettings
 from coordinator.local.local_cluster import LocalCluster
 from coordinator.local.local_worker import LocalWorker
 from tests.support.cluster import Cluster

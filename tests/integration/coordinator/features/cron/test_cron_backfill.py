@@ -11,7 +11,7 @@ from click.testing import CliRunner, Result
 
 from coordinator.cli.main import cli
 from coordinator.common.model import WallMs
-from coordinator.features.cron.schedule.parser import format_wall
+from coordinator.common.schedule.parser import format_wall
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import unique_name
 from tests.support.waiting import SLOWDOWN, wait_until

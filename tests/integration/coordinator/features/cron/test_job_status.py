@@ -11,7 +11,7 @@ import pytest
 
 from coordinator.api import records
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.cron.model import CronJobSpec
+from coordinator.common.model.cron import CronJobSpec
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.forking import run_clusterctl

@@ -15,9 +15,9 @@ from coordinator.api import records
 from coordinator.api.conversion import from_proto
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.formatting import local_time
+from coordinator.common.model.cron import CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.common.model.errors import Refused
 from coordinator.features.cron.codec import job_spec_to_proto
-from coordinator.features.cron.model import CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until

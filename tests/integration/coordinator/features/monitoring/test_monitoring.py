@@ -13,13 +13,13 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from coordinator.client import ClusterClient
 from coordinator.common.config.environment import CONFIG_VARIABLE
+from coordinator.common.config.sections.monitoring import MonitoringSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.metrics.expression import parse
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.monitoring.frames import pack
 from coordinator.features.monitoring.history import HOUR_MS, MINUTE_MS, History
 from coordinator.features.monitoring.monitor import HISTORY_FILE
-from coordinator.features.monitoring.settings import MonitoringSettings
 from coordinator.local.local_cluster import LocalCluster
 from tests.integration.coordinator.features.tasks.test_task_api import Cli
 from tests.support.cluster import Cluster, restart_with

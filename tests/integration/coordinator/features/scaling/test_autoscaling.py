@@ -13,9 +13,9 @@ import pytest
 
 from coordinator.api.records import ScalingDecision, ScalingStatus
 from coordinator.common.config.environment import CONFIG_VARIABLE
-from coordinator.common.config.scaling import PoolScalingSettings, ScalingRule, ScalingSettings
+from coordinator.common.config.sections.provisioner import ProvisionerSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingRule, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.features.tasks.client import TaskHandle
 from coordinator.local.local_cluster import LocalCluster, make_config
 from coordinator.local.quickstart import save_directory

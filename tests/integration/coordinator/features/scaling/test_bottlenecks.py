@@ -16,12 +16,12 @@ import pytest
 from coordinator.api.records import Bottleneck
 from coordinator.client import ClusterClient
 from coordinator.common.config.environment import CONFIG_VARIABLE
-from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
+from coordinator.common.config.sections.bottlenecks import BottleneckSettings
+from coordinator.common.config.sections.monitoring import MonitoringSettings
+from coordinator.common.config.sections.provisioner import ProvisionerSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import QueueFull
-from coordinator.features.monitoring.settings import MonitoringSettings
-from coordinator.features.scaling.bottlenecks.settings import BottleneckSettings
-from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from coordinator.features.tasks.model import DEFAULT_POOL
 from coordinator.local.local_cluster import LocalCluster
 from tests.integration.coordinator.features.tasks.test_task_api import Cli

@@ -15,10 +15,10 @@ from typing import Any, cast
 import pytest
 
 from coordinator.cli.main import run
+from coordinator.common.config.sections.health import HealthSettings
+from coordinator.common.config.sections.tasks import PoolSettings
 from coordinator.common.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
 from coordinator.features.tasks.balancing.algorithms import ALGORITHMS
-from coordinator.features.tasks.balancing.settings import HealthSettings
-from coordinator.features.tasks.settings import PoolSettings
 from coordinator.local.consul_agent import ConsulAgent
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.apps import routing as routing_app

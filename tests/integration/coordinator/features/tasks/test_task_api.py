@@ -18,8 +18,8 @@ from coordinator.client import ClusterClient, connect_async
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import errors
+from coordinator.common.model.cron import CronJobSpec
 from coordinator.features.cron.codec import job_spec_to_proto
-from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.tasks.client import TaskHandle
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster, restart_with

@@ -11,10 +11,10 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer as Server
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from coordinator.common.config.sections.sign_in import SignInSettings
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import Unauthenticated, Unreachable
 from coordinator.common.model.keys import SYSTEM_PREFIX
-from coordinator.features.auth.tokens.settings import SignInSettings
 from worker_agent.tasks.rpc.issuer import FETCH_PAUSE_S, Issuer
 
 KEY, OTHER_KEY = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))

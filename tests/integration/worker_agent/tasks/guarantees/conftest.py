@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from coordinator.client import ClusterClient
+from coordinator.common.config.sections.tasks import PoolSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.tasks.settings import PoolSettings
 from coordinator.local.local_cluster import LocalCluster
 from tests.integration.worker_agent.tasks.guarantees.support import APP, Gate
 from tests.support.app_cluster import app_cluster

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.common.config.sections.tasks import PoolSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.tasks.settings import PoolSettings
 from tests.integration.worker_agent.tasks.guarantees.support import APP, Gate, history, wait_suspended
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster

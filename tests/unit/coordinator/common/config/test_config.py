@@ -27,10 +27,10 @@ from coordinator.common.config.settings import (
     MasterSettings,
     WorkerSettings,
 )
+from coordinator.common.model.cron import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.options import Range
 from coordinator.features.cron.job_specs import check_job_spec
-from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.local.local_cluster import make_config
 from tools.dev.environment import ROOT
 from tools.dev.option_reference import MAIN_OPTIONS, OPTION_REFERENCE, render_reference

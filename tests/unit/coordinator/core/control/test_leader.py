@@ -8,8 +8,10 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.v1 import catalog_pb2, command_pb2, session_pb2, types_pb2
+from coordinator.common.config.sections.cron import CronSettings
 from coordinator.common.config.settings import ClusterConfig, DiscoverySettings, PlacementSettings
 from coordinator.common.model import NodeState
+from coordinator.common.model.cron import CronJobSpec
 from coordinator.common.model.errors import NoLeader
 from coordinator.core.control.interface import (
     Action,
@@ -26,9 +28,7 @@ from coordinator.core.control.leader import MOVES_PAUSE_S_MIN, PAUSE_S_MIN, Lead
 from coordinator.features.cron.actions import SendLaunch, StopLaunch
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
-from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.cron.scheduler.controller import REPORT_BATCH_S
-from coordinator.features.cron.settings import CronSettings
 from tests.support.drivers.control import ControlDriver, heartbeat, hello, only, operations, welcomes
 from tests.support.drivers.machine import MachineDriver
 

@@ -7,11 +7,11 @@ import random
 import pytest
 
 from coordinator.api.v1 import session_pb2
+from coordinator.common.config.sections.cron import CronSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import NodeState, Shard
 from coordinator.core.control.interface import SessionOpened
 from coordinator.core.control.leader import LeaderControl
-from coordinator.features.cron.settings import CronSettings
 from tests.support.drivers.control import ControlDriver, heartbeat, hello, report
 from tests.support.drivers.machine import MachineDriver
 

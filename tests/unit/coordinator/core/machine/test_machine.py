@@ -9,6 +9,7 @@ import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.model import MovePhase, NodeState, WallMs
+from coordinator.common.model.cron import LaunchState
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.machine import (
     EVICTIONS_PER_COMMAND_MAX,
@@ -21,7 +22,6 @@ from coordinator.core.machine.machine import (
 from coordinator.core.machine.state import State
 from coordinator.core.machine.validate import validate
 from coordinator.features.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES, LAUNCHES_PRUNED_AT_ONCE_MAX
-from coordinator.features.cron.model import LaunchState
 from tests.support.drivers.machine import START_MS, MachineDriver
 from tools.dev.environment import ROOT
 

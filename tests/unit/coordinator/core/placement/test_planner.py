@@ -9,13 +9,13 @@ import pytest
 
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import MoveKind, Node, NodeState, WallMs
+from coordinator.common.model.cron import CronJob, CronJobSpec
 from coordinator.core.machine.state import State
 from coordinator.core.placement import Plan, Planner
 from coordinator.core.placement.plan import Exclusions
 from coordinator.core.placement.projection import ring_member
 from coordinator.core.placement.ring import shard_position
 from coordinator.features.cron import status as cron_status
-from coordinator.features.cron.model import CronJob, CronJobSpec
 from tests.support.fakes.placement import (
     NOW_MS,
     assigned,

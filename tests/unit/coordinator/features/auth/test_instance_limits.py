@@ -6,14 +6,14 @@ from coordinator.api.v1.catalog_pb2 import RegisterAppRequest, TaskDefinition, T
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.config.loader import render
 from coordinator.common.config.sdk import CacheSettings
+from coordinator.common.config.sections.backup import BackupSettings
+from coordinator.common.config.sections.blobs import BlobSettings
+from coordinator.common.config.sections.tasks import PoolSettings, SourceSettings, TaskSettings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import Forbidden
 from coordinator.features.auth.enrolment.worker_config import worker_config
-from coordinator.features.backups.settings import BackupSettings
-from coordinator.features.blobs.settings import BlobSettings
 from coordinator.features.tasks.ownership import require_names
-from coordinator.features.tasks.settings import PoolSettings, SourceSettings, TaskSettings
 from tests.support.fakes.grants import make_grants
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coordinator.features.cron.model import CronJobSpec, LaunchState, OverlapPolicy
+from coordinator.common.model.cron import CronJobSpec, LaunchState, OverlapPolicy
 from coordinator.features.cron.scheduler.controller import REPORT_BATCH_S
 from tests.support.drivers.cron import CronHarness, every_second, report_of
 

@@ -11,12 +11,12 @@ import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.cron import CatchUpPolicy, CronJobSpec, Launch, LaunchState, OverlapPolicy
+from coordinator.common.schedule.calendar import CronCalendar
+from coordinator.common.schedule.parser import Every, compile_schedule
 from coordinator.core.control.timers import Moment
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
-from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, Launch, LaunchState, OverlapPolicy
-from coordinator.features.cron.schedule.calendar import CronCalendar
-from coordinator.features.cron.schedule.parser import Every, compile_schedule
 from coordinator.features.cron.scheduler.catch_up import TimeCounter, make_plan
 from coordinator.features.cron.scheduler.catch_up_plans import TIMES_PER_SLICE
 from coordinator.features.cron.scheduler.throttle import StartThrottle

@@ -16,13 +16,13 @@ from coordinator.cli import main as cli_main
 from coordinator.common.console.formatting import duration, local_time
 from coordinator.common.console.table import WIDTH
 from coordinator.common.console.times import MOMENT
+from coordinator.common.model.cron import CronJobSpec
 from coordinator.common.model.errors import ConfigError
 from coordinator.features.cron.cli import formatting
 from coordinator.features.cron.cli.apply import applied_text
 from coordinator.features.cron.cli.formatting import job_text, jobs_text, launches_table, next_times_text
 from coordinator.features.cron.cli.job_file import load_jobs
 from coordinator.features.cron.codec import job_spec_to_proto
-from coordinator.features.cron.model import CronJobSpec
 from tests.support.fakes.session import FakeSession
 from tools.dev.environment import ROOT
 

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
+from coordinator.common.model.cron import LaunchState, OverlapPolicy, RetryPolicy
 from coordinator.features.cron.actions import StopLaunch
 from coordinator.features.cron.codec import job_spec_to_proto
-from coordinator.features.cron.model import LaunchState, OverlapPolicy, RetryPolicy
 from tests.support.drivers.cron import START_MS, CronHarness, every_second, report_of
 
 AHEAD_S = 0.5

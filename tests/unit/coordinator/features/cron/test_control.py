@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
+from coordinator.common.model.cron import CatchUpPolicy, CronJobSpec, LaunchState, OverlapPolicy, RetryPolicy
 from coordinator.core.control.interface import ProposalEnded
 from coordinator.features.cron.actions import SendLaunch
 from coordinator.features.cron.launches.tracker import RETRY_S
 from coordinator.features.cron.machine.tables import JOBS
-from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, LaunchState, OverlapPolicy, RetryPolicy
 from tests.support.drivers.cron import START_MS, CronHarness, every_second, report_of
 
 MINUTELY = CronJobSpec(id="minutely", schedule="* * * * *", command=("true",))

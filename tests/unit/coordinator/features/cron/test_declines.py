@@ -8,11 +8,11 @@ import pytest
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import WallMs
+from coordinator.common.model.cron import CronJobSpec, LaunchState, OverlapPolicy, RetryPolicy
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.launches.open_launches import StarvedLaunches, sort_by_priority
 from coordinator.features.cron.launches.worker_slots import SLOTS_ASSUMED, WorkerSlots
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
-from coordinator.features.cron.model import CronJobSpec, LaunchState, OverlapPolicy, RetryPolicy
 from tests.support.drivers.cron import CronHarness, report_of
 from tests.unit.coordinator.features.cron.test_retries import attempts, minutely, ordered
 

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 from coordinator.cli.main import cli
 from coordinator.common.model import WallMs
+from coordinator.common.model.cron import CronJobSpec, OverlapPolicy
+from coordinator.common.schedule.parser import Schedule, schedule_error
 from coordinator.features.cron.cli.job_file import load_jobs
-from coordinator.features.cron.model import CronJobSpec, OverlapPolicy
-from coordinator.features.cron.schedule.parser import Schedule, schedule_error
 
 START_MS = WallMs(1_798_761_600_000 - 1)
 """Just before Friday, 2027-01-01."""

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1 import command_pb2
+from coordinator.common.model.cron import LaunchState, OverlapPolicy, RetryPolicy
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.features.cron.machine.tables import JOBS
-from coordinator.features.cron.model import LaunchState, OverlapPolicy, RetryPolicy
 from coordinator.features.cron.status import failing_jobs
 from tests.support.drivers.cron import OUTLASTED_S, CronHarness, report_of
 from tests.unit.coordinator.features.cron.test_retries import attempts, minutely, ordered

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import Node, NodeState
+from coordinator.common.model.cron import CronJob, CronJobSpec
 from coordinator.core.placement import Planner
 from coordinator.features.cron.machine.tables import JOBS
-from coordinator.features.cron.model import CronJob, CronJobSpec
 from coordinator.features.cron.placement import place_jobs
 from tests.support.fakes.placement import NOW_MS, cluster, named, with_job_decisions, with_jobs, with_node, worker
 

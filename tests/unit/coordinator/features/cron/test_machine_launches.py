@@ -6,10 +6,10 @@ import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.model import WallMs
+from coordinator.common.model.cron import Launch, LaunchState
 from coordinator.core.machine.machine import BATCH_COMMANDS_MAX
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
-from coordinator.features.cron.model import Launch, LaunchState
 from tests.support.drivers.machine import MachineDriver
 
 FAILED = types_pb2.LAUNCH_STATE_FAILED

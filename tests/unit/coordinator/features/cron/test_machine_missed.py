@@ -8,11 +8,11 @@ import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.model import WallMs
+from coordinator.common.model.cron import CronJob, LaunchState, SkippedInterval
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.features.cron.machine.launches import RECORDS_MAX
 from coordinator.features.cron.machine.skipped import SKIPPED_INTERVALS_MAX
 from coordinator.features.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES
-from coordinator.features.cron.model import CronJob, LaunchState, SkippedInterval
 from tests.support.drivers.machine import MachineDriver
 
 MINUTELY, OTHER = "* * * * *", "*/2 * * * *"

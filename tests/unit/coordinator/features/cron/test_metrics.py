@@ -8,10 +8,10 @@ from prometheus_client import CollectorRegistry
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import WallMs
+from coordinator.common.model.cron import Launch, LaunchAttempt, LaunchState, LaunchTrigger
 from coordinator.core.machine.state import State, Transition
 from coordinator.features.cron.machine.tables import LAUNCH_COUNTS, LAUNCHES, LaunchChanged
 from coordinator.features.cron.metrics import CronMetrics
-from coordinator.features.cron.model import Launch, LaunchAttempt, LaunchState, LaunchTrigger
 
 DUE_MS = WallMs(1_700_000_000_000)
 

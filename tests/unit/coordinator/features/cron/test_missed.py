@@ -8,9 +8,7 @@ import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.model import WallMs
-from coordinator.features.cron.codec import job_spec_to_proto
-from coordinator.features.cron.machine.tables import JOBS
-from coordinator.features.cron.model import (
+from coordinator.common.model.cron import (
     CatchUpPolicy,
     CronJob,
     CronJobSpec,
@@ -18,6 +16,8 @@ from coordinator.features.cron.model import (
     OverlapPolicy,
     SkippedInterval,
 )
+from coordinator.features.cron.codec import job_spec_to_proto
+from coordinator.features.cron.machine.tables import JOBS
 from coordinator.features.cron.scheduler.catch_up import MISSED_COUNT_MAX
 from coordinator.features.cron.scheduler.skip_recorder import (
     JOBS_AT_ONCE,

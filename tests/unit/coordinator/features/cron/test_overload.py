@@ -2,8 +2,8 @@
 
 import pytest
 
+from coordinator.common.model.cron import CronJobSpec, LaunchState
 from coordinator.features.cron.machine.tables import LAUNCHES
-from coordinator.features.cron.model import CronJobSpec, LaunchState
 from coordinator.features.cron.scheduler.backlog import ROUND_LAUNCHES_MAX
 from coordinator.features.cron.scheduler.controller import DECISIONS_IN_FLIGHT_MAX
 from tests.support.drivers.cron import CronHarness, every_second

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
+from coordinator.common.model.cron import CatchUpPolicy, CronJobSpec, LaunchState, OverlapPolicy, RetryPolicy
 from coordinator.features.cron.codec import job_spec_to_proto
-from coordinator.features.cron.model import CatchUpPolicy, CronJobSpec, LaunchState, OverlapPolicy, RetryPolicy
 from tests.support.drivers.cron import START_MS, CronHarness, every_second, report_of
 
 CANCEL = OverlapPolicy.CANCEL_PREVIOUS

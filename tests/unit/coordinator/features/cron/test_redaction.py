@@ -9,9 +9,9 @@ import pytest
 
 from coordinator.common.config.loader import shared_digest, validate
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.cron import REDACTED, CronJobSpec
 from coordinator.common.model.errors import ConfigError
 from coordinator.features.cron.cli.job_file import load_jobs
-from coordinator.features.cron.model import REDACTED, CronJobSpec
 
 
 def config_with_secret(value: str) -> ClusterConfig:

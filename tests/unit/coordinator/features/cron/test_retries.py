@@ -6,9 +6,9 @@ import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.model import WallMs
+from coordinator.common.model.cron import CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
 from coordinator.features.cron.actions import StopLaunch
 from coordinator.features.cron.launches.retries import retry_delay_ms
-from coordinator.features.cron.model import CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
 from tests.support.drivers.cron import OUTLASTED_S, START_MS, CronHarness, report_of
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.features.cron.model import CatchUpPolicy, OverlapPolicy
+from coordinator.common.model.cron import CatchUpPolicy, OverlapPolicy
 from coordinator.features.cron.scheduler.clock_monitor import STEADY_S
 from tests.support.drivers.cron import CronHarness, every_second
 

@@ -9,8 +9,8 @@ import pytest
 
 from coordinator.common.model import WallMs
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.cron.schedule.daylight_saving import clock_note, next_clock_note
-from coordinator.features.cron.schedule.parser import (
+from coordinator.common.schedule.daylight_saving import clock_note, next_clock_note
+from coordinator.common.schedule.parser import (
     MACROS,
     Schedule,
     compile_schedule,

@@ -10,17 +10,17 @@ from typing import Any, cast
 import pytest
 
 from coordinator.api.v1 import cluster_pb2, command_pb2, cron_pb2, types_pb2
+from coordinator.common.config.sections.cron import CronSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import ManualClock, WallMs
+from coordinator.common.model.cron import CronJobSpec
 from coordinator.common.model.errors import InvalidRequest, OutcomeUnknown, RefusalReason, Refused
 from coordinator.core.machine.machine import apply
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master
 from coordinator.features.cron import service as cron
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
-from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.cron.service import CronService
-from coordinator.features.cron.settings import CronSettings
 from tests.support.drivers.cron import START_MS, CronHarness
 from tests.support.drivers.machine import late_enough
 

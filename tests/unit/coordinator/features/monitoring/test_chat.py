@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from coordinator.common.config.sections.bottlenecks import SIGNATURES, BottleneckSettings
 from coordinator.common.metrics.expression import parse
 from coordinator.common.metrics.registry import METRICS
 from coordinator.features.monitoring import capacity
 from coordinator.features.monitoring.alerts.rules import BUILT_IN
-from coordinator.features.scaling.bottlenecks.settings import SIGNATURES, BottleneckSettings
 
 IDLE = dict.fromkeys(METRICS, 0.0) | {
     "certificate_days_left": 300,

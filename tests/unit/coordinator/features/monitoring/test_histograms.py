@@ -19,11 +19,11 @@ from coordinator.api.v1.session_pb2 import Heartbeat, NodeMetrics
 from coordinator.common.metrics.buckets import Observations, bucket_of, percentiles_ms
 from coordinator.common.metrics.expression import check_expression
 from coordinator.common.metrics.registry import CLUSTER, Subject
+from coordinator.common.metrics.slices import SLICE_MS, Collector, Key, encode
 from coordinator.common.model import Shard
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.monitoring.histograms import availability, queries, store
-from coordinator.features.monitoring.histograms.slices import SLICE_MS, Collector, Key, encode
 from coordinator.features.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, History
 from tools.benchmarks.scaling.leader_cost import fleet_state
 from worker_agent.cluster.telemetry.histograms import HistogramReporter

@@ -14,9 +14,9 @@ from coordinator.api.v1.metrics_pb2 import DispatcherSamples, PoolSamples
 from coordinator.api.v1.session_pb2 import Heartbeat, NodeMetrics
 from coordinator.common.metrics.expression import parse
 from coordinator.common.metrics.registry import CLUSTER, Subject
+from coordinator.common.metrics.samples import USER_HASHES_MAX, ActiveUsers, Sample, count_users
 from coordinator.common.model import Node, NodeState, Shard
 from coordinator.core.machine.state import State
-from coordinator.features.monitoring.samples import USER_HASHES_MAX, ActiveUsers, Sample, count_users
 from tests.support.drivers.owner import POOL, Fleet
 from tools.benchmarks.scaling.leader_cost import VirtualMaster, fleet_state
 from worker_agent.tasks.dispatcher.reports import pool_samples

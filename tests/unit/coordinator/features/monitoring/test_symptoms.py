@@ -13,15 +13,15 @@ from coordinator.api.v1.alert_types_pb2 import Alert
 from coordinator.api.v1.dispatch_pb2 import AttemptResult
 from coordinator.api.v1.metrics_pb2 import GetLatestFramesRequest
 from coordinator.api.v1.task_pb2 import ATTEMPT_OUTCOME_REJECTED, ATTEMPT_OUTCOME_SUCCEEDED
+from coordinator.common.config.sections.alerts import ChannelSettings
+from coordinator.common.metrics.samples import Sample
 from coordinator.common.model import NodeState, WallMs
 from coordinator.features.monitoring import capacity
 from coordinator.features.monitoring.alerts.machine import ALERTS
 from coordinator.features.monitoring.alerts.observation import observe
 from coordinator.features.monitoring.alerts.problems import alert_problems
 from coordinator.features.monitoring.alerts.rules import BUILT_IN
-from coordinator.features.monitoring.alerts.settings import ChannelSettings
 from coordinator.features.monitoring.masters import MasterReports
-from coordinator.features.monitoring.samples import Sample
 from tests.support.drivers.owner import POOL
 from tests.unit.coordinator.features.monitoring.test_monitor import WORK, Leader, MeteredDriver
 from worker_agent.tasks.dispatcher.symptoms import SymptomMeter

@@ -15,7 +15,8 @@ from coordinator.api.v1.catalog_pb2 import AppInstance, CacheSwitches, RegisterA
 from coordinator.api.v1.provisioning_types_pb2 import ManagedPool, UpdateInstances
 from coordinator.api.v1.scaling_types_pb2 import ScalePool, ScalingDecision, SetScalingPaused
 from coordinator.common.config.loader import parse, render
-from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
+from coordinator.common.config.sections.bottlenecks import SIGNATURES, BottleneckSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.metrics.expression import Expression
 from coordinator.common.metrics.registry import MetricScope, Subject
@@ -26,7 +27,6 @@ from coordinator.features.scaling.autoscaling.machine import POOL_SCALES
 from coordinator.features.scaling.bottlenecks.detector import Detector
 from coordinator.features.scaling.bottlenecks.pipelines import analyze_pipelines
 from coordinator.features.scaling.bottlenecks.remediation import plan_remediations
-from coordinator.features.scaling.bottlenecks.settings import SIGNATURES, BottleneckSettings
 from coordinator.features.scaling.provisioning.model import Instance, Phase
 from coordinator.features.scaling.provisioning.status import pool_status
 from coordinator.features.tasks.catalog import INSTANCES

@@ -10,10 +10,10 @@ from coordinator.api.v1 import command_pb2
 from coordinator.api.v1.catalog_pb2 import AppInstance, RegisterApp, RegisterAppRequest
 from coordinator.api.v1.session_pb2 import NodeMetrics
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.cron import CronJobSpec
 from coordinator.common.model.errors import Refused
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.features.cron.codec import job_spec_to_proto
-from coordinator.features.cron.model import CronJobSpec
 from coordinator.features.cron.status import problems
 from coordinator.features.tasks.catalog import REGISTRATION_BYTES_MAX, build_catalog
 from coordinator.features.tasks.ownership import changed_pools, own_part, restoration

@@ -9,7 +9,7 @@ from coordinator.apps.schedules.model import define, define_loop
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.keys import SCHEDULE_PREFIX
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
-from worker_agent.cluster.state.jobless_loops import JoblessLoops
+from worker_agent.tasks.jobless_loops import JoblessLoops
 
 
 async def test_an_enabled_loop_is_reported_until_it_has_a_job() -> None:

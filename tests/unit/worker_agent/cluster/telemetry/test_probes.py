@@ -5,8 +5,8 @@ from collections.abc import Mapping
 
 import pytest
 
-from coordinator.features.tasks.balancing.health import HEALTHY, Verdict
-from coordinator.features.tasks.balancing.settings import HealthSettings
+from coordinator.common.config.sections.health import HealthSettings
+from coordinator.common.runtime.health import HEALTHY, Verdict
 from worker_agent.cluster.telemetry.probes import HealthProbes
 
 

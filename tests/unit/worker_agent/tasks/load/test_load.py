@@ -3,8 +3,8 @@
 import pytest
 
 from coordinator.api.v1.session_pb2 import Utilization
-from worker_agent.tasks.load.loops import LoopTimes, LoopUse
-from worker_agent.tasks.load.utilization import AppLoad, HandlerGroup, compute_own_use, compute_utilization
+from worker_agent.cluster.load.loops import LoopTimes, LoopUse
+from worker_agent.cluster.load.utilization import AppLoad, HandlerGroup, compute_own_use, compute_utilization
 
 
 def loop(*, cpu: float = 0, runnable: float = 0, unanswered: float = 0) -> LoopUse:

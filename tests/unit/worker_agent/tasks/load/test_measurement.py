@@ -6,12 +6,12 @@ from unittest.mock import Mock
 import psutil
 import pytest
 
+from worker_agent.cluster.load.loops import LoopTimes, LoopUse
+from worker_agent.cluster.load.meter import UtilizationMeter
+from worker_agent.cluster.load.utilization import AppLoad, ReportedUtilization
 from worker_agent.common.protocol.commands import Pong
 from worker_agent.tasks.load import handler_loop
 from worker_agent.tasks.load.handler_loop import HandlerLoop
-from worker_agent.tasks.load.loops import LoopTimes, LoopUse
-from worker_agent.tasks.load.meter import UtilizationMeter
-from worker_agent.tasks.load.utilization import AppLoad, ReportedUtilization
 
 IDLE = LoopTimes(cpu_s=0, runnable_s=0, unanswered_s=0)
 GIB = 1 << 30

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coordinator.api.v1.session_pb2 import ShardStats, ShardStatsReport
 from coordinator.common.model.keys import CACHE_PREFIX
-from worker_agent.tasks.load.shard_rates import USERS_REPORTED, ShardRates
+from worker_agent.cluster.load.shard_rates import USERS_REPORTED, ShardRates
 
 
 class Worker:

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1.state_pb2 import DescribeUserRequest, Mutation
+from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model import errors
 from coordinator.common.model.errors import QueueFull
 from coordinator.common.model.keys import SYSTEM_PREFIX
-from coordinator.features.tasks.settings import TaskSettings
 from tests.support.drivers.owner import DAY_S, Fleet
 from worker_agent.cluster.state import writes
 

@@ -11,10 +11,10 @@ import pytest
 from coordinator.api.v1 import state_pb2
 from coordinator.api.v1.blob_pb2 import BlobHolder
 from coordinator.api.v1.task_pb2 import ListTasksRequest, ListTasksResponse
+from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.errors import InvalidRequest, Refused
 from coordinator.common.model.scope import Scope
-from coordinator.features.tasks.settings import TaskSettings
 from tests.support.drivers.owner import DAY_S, Fleet
 from worker_agent.cluster.state import bulk, writes
 from worker_agent.cluster.state.export import ShardExport

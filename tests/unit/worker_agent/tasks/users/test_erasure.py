@@ -9,9 +9,9 @@ from coordinator.api.v1.state_pb2 import LogChange, Mutation, WriteRequest
 from coordinator.api.v1.task_pb2 import TaskUpdate
 from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.apps.schedules.model import define
+from coordinator.common.model.blob_layout import CHUNK, TRASH, USAGE
 from coordinator.common.model.errors import Overloaded, UserErased
 from coordinator.common.model.keys import GENERATION_KEY, SECRET_PREFIX, SUSPENDED_KEY
-from coordinator.features.blobs.layout import CHUNK, TRASH, USAGE
 from tests.support.drivers.owner import DAY_S, Fleet
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState
 from worker_agent.cluster.state.limits import state_size

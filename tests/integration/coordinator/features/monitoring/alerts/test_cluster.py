@@ -11,9 +11,9 @@ import pytest
 
 from coordinator.api.records import AlertRule
 from coordinator.cli.main import run
+from coordinator.common.config.sections.alerts import AlertSettings, ChannelSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.monitoring.alerts.settings import AlertSettings, ChannelSettings
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.servers.notifications import SECRET, Webhook

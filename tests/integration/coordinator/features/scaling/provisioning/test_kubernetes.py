@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from coordinator.common.config.sections.provisioner import ProvisionerSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.scaling.provisioning.provisioners import kubernetes
 from coordinator.features.scaling.provisioning.provisioners.interface import (
@@ -16,7 +17,6 @@ from coordinator.features.scaling.provisioning.provisioners.interface import (
     ProvisionerError,
     make_provisioner,
 )
-from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 from tests.support.servers.kubernetes_api import KubernetesApi
 from tests.support.waiting import wait_until
 

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from coordinator.cli.main import run
-from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.scaling.provisioning.model import Phase
 from coordinator.features.scaling.provisioning.provisioners.local import find_processes

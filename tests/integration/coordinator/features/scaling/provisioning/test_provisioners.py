@@ -12,6 +12,7 @@ import pytest
 from aiohttp import test_utils, web
 
 from coordinator.common.config.loader import validate
+from coordinator.common.config.sections.provisioner import ProvisionerSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError
 from coordinator.features.scaling.provisioning.provisioners.interface import (
@@ -20,7 +21,6 @@ from coordinator.features.scaling.provisioning.provisioners.interface import (
     ProvisionerError,
     make_provisioner,
 )
-from coordinator.features.scaling.provisioning.settings import ProvisionerSettings
 
 
 def provisioner(directory: Path, cluster_id: str = "c1", **settings: Any) -> Provisioner:

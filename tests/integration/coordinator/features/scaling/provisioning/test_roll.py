@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.cli.main import run
-from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import UnknownTask
 from tests.support.app_cluster import app_cluster

@@ -9,12 +9,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.api.v1.alert_types_pb2 import AlertRule, ChangeAlertRules, Notification
+from coordinator.common.config.sections.alerts import AlertSettings, ChannelSettings
 from coordinator.common.metrics.expression import parse
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.features.monitoring.alerts.evaluation import ConditionResult, Evaluation
 from coordinator.features.monitoring.alerts.machine import ALERTS, GROUPS, OUTBOX_MAX
 from coordinator.features.monitoring.alerts.rules import BUILT_IN, validate_change
-from coordinator.features.monitoring.alerts.settings import AlertSettings, ChannelSettings
 from tests.support.alert_cases import CASES, PAGE, Case
 from tests.support.drivers.machine import START_MS, MachineDriver
 from tests.support.examples import examples

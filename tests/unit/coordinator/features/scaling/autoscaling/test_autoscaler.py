@@ -5,7 +5,7 @@ from unittest.mock import ANY
 
 import pytest
 
-from coordinator.common.config.scaling import ScalingRule
+from coordinator.common.config.sections.scaling import ScalingRule
 from coordinator.features.scaling.autoscaling.deciding.inputs import Fleet
 from tests.support.drivers.scaled_pool import START_MS, ScaledPool
 

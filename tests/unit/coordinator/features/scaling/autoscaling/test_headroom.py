@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.common.config.scaling import PoolScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.features.scaling.autoscaling.measuring.headroom import DEVIATIONS, BurstMeter
 from coordinator.features.scaling.autoscaling.simulation.model import Workload, simulate_policy
 from coordinator.features.scaling.autoscaling.simulation.policies import make_policy

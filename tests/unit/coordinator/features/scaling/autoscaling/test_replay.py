@@ -11,7 +11,7 @@ import matplotlib.font_manager  # noqa: F401  # Its first import runs fc-list, w
 import pytest
 
 from coordinator.cli import main
-from coordinator.common.config.scaling import PoolScalingSettings, ScalingRule
+from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingRule
 from coordinator.features.scaling.autoscaling.deciding.inputs import ScalingInputs
 from coordinator.features.scaling.autoscaling.simulation.forecasts import simulate_forecasts
 from coordinator.features.scaling.autoscaling.simulation.model import Workload, simulate_policy

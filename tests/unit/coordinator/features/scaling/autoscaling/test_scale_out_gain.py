@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.common.config.scaling import ScalingRule
+from coordinator.common.config.sections.scaling import ScalingRule
 from coordinator.common.model.scaling import Cause
 from coordinator.features.scaling.autoscaling.model import Decision, Limit
 from tests.support.drivers.scaled_pool import ScaledPool

@@ -15,7 +15,8 @@ from coordinator.api.v1.session_pb2 import NodeMetrics, OwnUse, Utilization
 from coordinator.api.v1.snapshot_pb2 import BackupHeader
 from coordinator.api.v1.types_pb2 import Node
 from coordinator.common.config.diagnostics import Report
-from coordinator.common.config.scaling import PoolScalingSettings, ScalingSettings, ShardScalingSettings
+from coordinator.common.config.sections.provisioner import ProvisionerSettings, ShardProvisionerSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings, ShardScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import MoveKind, NodeState
 from coordinator.core.machine import backup
@@ -32,7 +33,6 @@ from coordinator.features.scaling.autoscaling.shard_workers.deciding import (
 from coordinator.features.scaling.autoscaling.shard_workers.holds import Observation, find_hold
 from coordinator.features.scaling.autoscaling.shard_workers.machine import shard_scale
 from coordinator.features.scaling.provisioning.model import is_instance_id
-from coordinator.features.scaling.provisioning.settings import ProvisionerSettings, ShardProvisionerSettings
 from coordinator.features.tasks.catalog import INSTANCES, RELEASE_NUMBERS
 from tests.support.drivers.machine import MachineDriver
 

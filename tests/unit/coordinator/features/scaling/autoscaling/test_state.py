@@ -7,7 +7,7 @@ import pytest
 
 from coordinator.api.v1.scaling_types_pb2 import DeletePoolScale, ScalePool, SetScalingPaused
 from coordinator.common.config.loader import parse, render
-from coordinator.common.config.scaling import PoolScalingSettings, ScalingRule, ScalingSettings
+from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingRule, ScalingSettings
 from coordinator.common.model.errors import ConfigError, Refused
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.features.scaling.autoscaling.machine import POOL_SCALES

@@ -8,7 +8,7 @@ import pytest
 from coordinator.common.config.loader import render
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import AUTOMATIC_ADDRESS, ClusterConfig, WorkerSettings
-from coordinator.features.scaling.provisioning.local_instance import LocalInstance, listening_options
+from coordinator.features.auth.enrolment.local_instance import LocalInstance, listening_options
 from coordinator.local.machine import master_at
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from coordinator.api.v1.dispatch_pb2 import InstanceStatus
 from coordinator.features.tasks.balancing.pool import PoolBalancer, RouteRequest
-from worker_agent.tasks.load.utilization import STATUS_S, ReportedUtilization
+from worker_agent.cluster.load.utilization import STATUS_S, ReportedUtilization
 
 
 @dataclass

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from coordinator.features.tasks.balancing.health import (
+from coordinator.common.config.sections.health import HealthSettings
+from coordinator.common.runtime.health import (
     HEALTHY,
     Layer,
     LayerHealth,
@@ -13,7 +14,6 @@ from coordinator.features.tasks.balancing.health import (
     layers,
     verdict_for,
 )
-from coordinator.features.tasks.balancing.settings import HealthSettings
 
 LAYERS = layers(HealthSettings())
 

@@ -9,9 +9,9 @@ from typing import Any, get_args, get_type_hints
 import pytest
 
 from coordinator.api.v1.dispatch_pb2 import InstanceStatus
+from coordinator.common.config.sections.tasks import PoolSettings
 from coordinator.features.tasks.balancing.algorithms import ALGORITHMS, Candidate, dynamic_weights
 from coordinator.features.tasks.balancing.pool import PoolBalancer, RouteRequest
-from coordinator.features.tasks.settings import PoolSettings
 
 every_algorithm = pytest.mark.parametrize("algorithm", ALGORITHMS)
 weighted_turns = pytest.mark.parametrize("algorithm", ["weighted_round_robin", "dynamic_weighted"])

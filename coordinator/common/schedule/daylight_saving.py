@@ -12,8 +12,8 @@ from datetime import datetime, timedelta
 from zoneinfo import ZoneInfo
 
 from coordinator.common.model import WallMs
-from coordinator.features.cron.schedule.calendar import CronCalendar
-from coordinator.features.cron.schedule.parser import Schedule
+from coordinator.common.schedule.calendar import CronCalendar
+from coordinator.common.schedule.parser import Schedule
 
 DAY_S = 86_400
 SEARCH_RADIUS_S = 2 * DAY_S

@@ -13,8 +13,8 @@ from google.protobuf.message import DecodeError
 
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
 from coordinator.common.model.errors import TooManySchedules
-from coordinator.features.cron.schedule import parser
-from coordinator.features.cron.schedule.calendar import count_seconds
+from coordinator.common.schedule import parser
+from coordinator.common.schedule.calendar import count_seconds
 
 RUNS_PER_MINUTE_MAX = 180
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from coordinator.api.v1.session_pb2 import OwnUse, Utilization
-from worker_agent.tasks.load.loops import LoopUse
+from worker_agent.cluster.load.loops import LoopUse
 
 STATUS_S = 2.5
 """How often an instance updates the status that the balancers see."""

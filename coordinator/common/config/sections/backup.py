@@ -4,9 +4,9 @@ from dataclasses import dataclass, field
 from typing import Annotated
 
 from coordinator.common.config.diagnostics import Report
+from coordinator.common.config.sections.blobs import S3_URL_PATTERN
 from coordinator.common.config.toml import KeyPath
 from coordinator.common.model.options import DAY_S, Range, matches
-from coordinator.features.blobs.settings import S3_URL_PATTERN
 
 LOCATION = matches(
     rf"|(/|\\\\|[A-Za-z]:[/\\]).*|{S3_URL_PATTERN}",

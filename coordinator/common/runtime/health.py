@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from coordinator.features.tasks.balancing.settings import HealthSettings
+from coordinator.common.config.sections.health import HealthSettings
 
 Status = Literal["healthy", "degraded", "starting", "unhealthy"]
 SEVERITY: tuple[Status, ...] = ("healthy", "degraded", "starting", "unhealthy")

@@ -6,14 +6,14 @@ from typing import Annotated, Literal, NamedTuple
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.toml import KeyPath
 from coordinator.common.metrics.expression import check_expression
-from coordinator.common.metrics.registry import MetricScope
-from coordinator.common.model.options import DAY_S, Range
-from coordinator.features.monitoring.provider import (
+from coordinator.common.metrics.provider import (
     PROVIDER_FAILING,
     PROVIDER_HANGING,
     PROVIDER_THROTTLING,
     PROVIDER_UNAVAILABLE,
 )
+from coordinator.common.metrics.registry import MetricScope
+from coordinator.common.model.options import DAY_S, Range
 
 
 class Signature(NamedTuple):

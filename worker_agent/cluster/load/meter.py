@@ -7,8 +7,8 @@ import time
 import psutil
 
 from coordinator.api.v1.session_pb2 import Utilization
-from worker_agent.tasks.load.loops import LoopUse, read_loop_times
-from worker_agent.tasks.load.utilization import AppLoad, compute_own_use, compute_utilization
+from worker_agent.cluster.load.loops import LoopUse, read_loop_times
+from worker_agent.cluster.load.utilization import AppLoad, compute_own_use, compute_utilization
 
 
 class UtilizationMeter:

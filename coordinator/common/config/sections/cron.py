@@ -5,10 +5,10 @@ from typing import Annotated
 
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.toml import KeyPath
+from coordinator.common.model.cron import REDACTED, CronJobSpec
 from coordinator.common.model.keys import KEY_BYTES_MAX
 from coordinator.common.model.options import Range, parse_json_object
-from coordinator.features.cron.model import REDACTED, CronJobSpec
-from coordinator.features.cron.schedule.parser import schedule_error, split_zone, zone_error
+from coordinator.common.schedule.parser import schedule_error, split_zone, zone_error
 
 _PROCESS_OPTIONS = (
     "command",

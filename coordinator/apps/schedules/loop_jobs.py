@@ -12,14 +12,14 @@ from itertools import islice
 from coordinator.api.v1 import command_pb2
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.cron import APP_SOURCE, CronJobSpec
+from coordinator.common.schedule.parser import schedule_error
 from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, Tokens
 from coordinator.core.control.proposals import Proposals
 from coordinator.core.machine.state import Change, State
 from coordinator.features.cron.codec import declared_job, job_spec_to_proto
 from coordinator.features.cron.config_jobs import PROPOSALS_MAX
 from coordinator.features.cron.machine.tables import JOBS, JobChanged
-from coordinator.features.cron.model import APP_SOURCE, CronJobSpec
-from coordinator.features.cron.schedule.parser import schedule_error
 from coordinator.features.tasks.catalog import TASKS, CatalogChanged
 
 

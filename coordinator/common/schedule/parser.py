@@ -23,7 +23,7 @@ from zoneinfo import ZoneInfo
 
 from coordinator.common.model import WallMs
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.cron.schedule.calendar import FORMAT_HINT, CronCalendar
+from coordinator.common.schedule.calendar import FORMAT_HINT, CronCalendar
 
 EXPRESSION_LENGTH_MAX = 256
 MACROS = {

@@ -1,0 +1,1 @@
+"""Measure a worker's utilization and its shards' traffic, for its heartbeats."""
