@@ -8,8 +8,8 @@ from dataclasses import replace
 
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, QuotaTooSmall
 from coordinator.common.model.errors import WaitCycle as WaitCycle
-from coordinator.features.tasks.differences import Difference
-from coordinator.features.tasks.notices import QUOTA_TOO_SMALL
+from coordinator.fleet.tasks.differences import Difference
+from coordinator.fleet.tasks.notices import QUOTA_TOO_SMALL
 
 current_throttles: ContextVar[tuple[list[Throttled], ...]] = ContextVar("throttles", default=())
 """Where the running attempt and its running steps remember each `Throttled`, in case it is swallowed."""

@@ -22,7 +22,7 @@ from coordinator.features.backups.client import BackupsClient
 from coordinator.features.policy.client import ClusterPolicy, PolicyClient
 from coordinator.features.policy.difference import TableChange, compare, tables_of
 from coordinator.features.policy.model import BackupSchedule, Policy, parse_policy
-from coordinator.features.scaling.autoscaling.client import ScalingClient
+from coordinator.fleet.scaling.autoscaling.client import ScalingClient
 from coordinator.local.app import inspect_app
 from coordinator.local.errors import LocalError
 

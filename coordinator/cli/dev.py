@@ -29,7 +29,7 @@ from coordinator.common.model.scope import Scope
 from coordinator.common.rpc.locator import quickstart_config
 from coordinator.common.runtime.sources import DATA_FILES_VARIABLE, TERMINAL_VARIABLE
 from coordinator.features.auth.tokens.sign_in import sign_in_link
-from coordinator.features.quotas.policy import describe_user_budget
+from coordinator.fleet.quotas.policy import describe_user_budget
 from coordinator.local import check, quickstart
 from coordinator.local.app import EXAMPLE_APP, Schemas, example_commands, inspect_app
 from coordinator.local.auto_reload import reloading_on_change

@@ -21,7 +21,7 @@ from coordinator.common.console.session import RunnableGroup, Session, pass_sess
 from coordinator.common.console.table import facts, paragraph
 from coordinator.common.model.errors import CoordinatorError, Expired, NoLeader, NotLeader, Overloaded
 from coordinator.common.model.formatting import format_names
-from coordinator.features.tasks.summary import PoolSummary, describe_incomplete
+from coordinator.fleet.tasks.summary import PoolSummary, describe_incomplete
 
 NOTABLE_UTILIZATION_PERCENT = 70
 

@@ -77,11 +77,11 @@ from coordinator.common.rpc.state.types import (
 )
 from coordinator.common.tls.credentials import load_credentials
 from coordinator.features.auth.tokens.user_tokens import mint_user_token
-from coordinator.features.quotas.usage import UsageTotal
-from coordinator.features.tasks.client import AsyncTaskHandle, TaskHandle, TaskOptions, TaskRequest
-from coordinator.features.tasks.functions import TaskFunction
-from coordinator.features.tasks.history import LogLine, Retraction, Step
-from coordinator.features.tasks.model_calls import ModelCall
+from coordinator.fleet.quotas.usage import UsageTotal
+from coordinator.fleet.tasks.client import AsyncTaskHandle, TaskHandle, TaskOptions, TaskRequest
+from coordinator.fleet.tasks.functions import TaskFunction
+from coordinator.fleet.tasks.history import LogLine, Retraction, Step
+from coordinator.fleet.tasks.model_calls import ModelCall
 
 __all__ = [
     "Append",

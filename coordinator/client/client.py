@@ -29,13 +29,13 @@ from coordinator.features.auth.enrolment.client import AsyncJoinTokensClient, Jo
 from coordinator.features.auth.tokens.client import AsyncTokensClient, TokensClient
 from coordinator.features.blobs.client import AsyncBlobsClient, BlobsClient
 from coordinator.features.cron.client import AsyncCronClient, CronClient
-from coordinator.features.monitoring.alerts.client import AlertsClient, AsyncAlertsClient
-from coordinator.features.monitoring.client import AsyncMetricsClient, MetricsClient
-from coordinator.features.quotas.client import AsyncQuotasClient, QuotasClient
-from coordinator.features.scaling.autoscaling.client import AsyncScalingClient, ScalingClient
-from coordinator.features.scaling.bottlenecks.client import AsyncBottlenecksClient, BottlenecksClient
-from coordinator.features.scaling.provisioning.client import AsyncInstancesClient, InstancesClient
-from coordinator.features.tasks.client import (
+from coordinator.fleet.monitoring.alerts.client import AlertsClient, AsyncAlertsClient
+from coordinator.fleet.monitoring.client import AsyncMetricsClient, MetricsClient
+from coordinator.fleet.quotas.client import AsyncQuotasClient, QuotasClient
+from coordinator.fleet.scaling.autoscaling.client import AsyncScalingClient, ScalingClient
+from coordinator.fleet.scaling.bottlenecks.client import AsyncBottlenecksClient, BottlenecksClient
+from coordinator.fleet.scaling.provisioning.client import AsyncInstancesClient, InstancesClient
+from coordinator.fleet.tasks.client import (
     AsyncPoolsClient,
     AsyncQueuesClient,
     AsyncTasksClient,

@@ -52,13 +52,13 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature(
         "alerts",
-        machine="coordinator.features.monitoring.alerts.machine:PART",
-        server="coordinator.features.monitoring.alerts.server:PART",
-        roles="coordinator.features.monitoring.alerts.roles:ROLES",
+        machine="coordinator.fleet.monitoring.alerts.machine:PART",
+        server="coordinator.fleet.monitoring.alerts.server:PART",
+        roles="coordinator.fleet.monitoring.alerts.roles:ROLES",
         commands=(
             CliCommand(
                 "alerts",
-                "coordinator.features.monitoring.alerts.cli.commands:alerts",
+                "coordinator.fleet.monitoring.alerts.cli.commands:alerts",
                 "List and silence alerts, and manage their rules.",
             ),
         ),
@@ -99,9 +99,9 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature(
         "provisioning",
-        machine="coordinator.features.scaling.provisioning.machine:PART",
-        server="coordinator.features.scaling.provisioning.server:PART",
-        roles="coordinator.features.scaling.provisioning.roles:ROLES",
+        machine="coordinator.fleet.scaling.provisioning.machine:PART",
+        server="coordinator.fleet.scaling.provisioning.server:PART",
+        roles="coordinator.fleet.scaling.provisioning.roles:ROLES",
         event_kinds=("instance",),
     ),
     Feature(
@@ -115,23 +115,21 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature(
         "tasks",
-        machine="coordinator.features.tasks.catalog:PART",
-        server="coordinator.features.tasks.server:PART",
-        roles="coordinator.features.tasks.roles:ROLES",
+        machine="coordinator.fleet.tasks.catalog:PART",
+        server="coordinator.fleet.tasks.server:PART",
+        roles="coordinator.fleet.tasks.roles:ROLES",
         commands=(
-            CliCommand("tasks", "coordinator.features.tasks.cli.tasks:tasks", "Submit, inspect and cancel tasks."),
-            CliCommand("run", "coordinator.features.tasks.cli.run:run", "Run one task in the foreground."),
+            CliCommand("tasks", "coordinator.fleet.tasks.cli.tasks:tasks", "Submit, inspect and cancel tasks."),
+            CliCommand("run", "coordinator.fleet.tasks.cli.run:run", "Run one task in the foreground."),
             CliCommand(
-                "replay", "coordinator.features.tasks.cli.run:replay", "Replay a task of the cluster in the foreground."
+                "replay", "coordinator.fleet.tasks.cli.run:replay", "Replay a task of the cluster in the foreground."
             ),
             CliCommand(
                 "queues",
-                "coordinator.features.tasks.cli.queues:queues",
+                "coordinator.fleet.tasks.cli.queues:queues",
                 "Inspect task queues, and run dead letters again or drop them.",
             ),
-            CliCommand(
-                "pools", "coordinator.features.tasks.cli.pools:pools", "Inspect task pools and their instances."
-            ),
+            CliCommand("pools", "coordinator.fleet.tasks.cli.pools:pools", "Inspect task pools and their instances."),
         ),
         event_kinds=("app",),
     ),
@@ -228,13 +226,13 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature(
         "autoscaling",
-        machine="coordinator.features.scaling.autoscaling.machine:PART",
-        server="coordinator.features.scaling.autoscaling.server:PART",
-        roles="coordinator.features.scaling.autoscaling.roles:ROLES",
+        machine="coordinator.fleet.scaling.autoscaling.machine:PART",
+        server="coordinator.fleet.scaling.autoscaling.server:PART",
+        roles="coordinator.fleet.scaling.autoscaling.roles:ROLES",
         commands=(
             CliCommand(
                 "scale",
-                "coordinator.features.scaling.autoscaling.cli.commands:scale",
+                "coordinator.fleet.scaling.autoscaling.cli.commands:scale",
                 "Control the autoscaling of pools, and roll or replace instances.",
             ),
         ),
@@ -242,18 +240,18 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature(
         "shard_scaling",
-        machine="coordinator.features.scaling.autoscaling.shard_workers.machine:PART",
-        server="coordinator.features.scaling.autoscaling.shard_workers.leader:PART",
+        machine="coordinator.fleet.scaling.autoscaling.shard_workers.machine:PART",
+        server="coordinator.fleet.scaling.autoscaling.shard_workers.leader:PART",
     ),
     Feature(
         "bottlenecks",
-        machine="coordinator.features.scaling.bottlenecks.machine:PART",
-        server="coordinator.features.scaling.bottlenecks.server:PART",
-        roles="coordinator.features.scaling.bottlenecks.roles:ROLES",
+        machine="coordinator.fleet.scaling.bottlenecks.machine:PART",
+        server="coordinator.fleet.scaling.bottlenecks.server:PART",
+        roles="coordinator.fleet.scaling.bottlenecks.roles:ROLES",
         commands=(
             CliCommand(
                 "bottlenecks",
-                "coordinator.features.scaling.bottlenecks.cli.commands:bottlenecks",
+                "coordinator.fleet.scaling.bottlenecks.cli.commands:bottlenecks",
                 "Show bottlenecks, their evidence and the actions taken.",
             ),
         ),
@@ -261,30 +259,30 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature(
         "monitoring",
-        server="coordinator.features.monitoring.server:PART",
-        roles="coordinator.features.monitoring.roles:ROLES",
+        server="coordinator.fleet.monitoring.server:PART",
+        roles="coordinator.fleet.monitoring.roles:ROLES",
         commands=(
             CliCommand(
                 "metrics",
-                "coordinator.features.monitoring.cli.metrics:metrics",
+                "coordinator.fleet.monitoring.cli.metrics:metrics",
                 "Show current metrics and their history.",
             ),
             CliCommand(
                 "capacity",
-                "coordinator.features.monitoring.cli.capacity:capacity",
+                "coordinator.fleet.monitoring.cli.capacity:capacity",
                 "Show capacity levels, and plan for more users.",
             ),
         ),
     ),
     Feature(
         "quotas",
-        machine="coordinator.features.quotas.machine:PART",
-        server="coordinator.features.quotas.server:PART",
-        roles="coordinator.features.quotas.roles:ROLES",
+        machine="coordinator.fleet.quotas.machine:PART",
+        server="coordinator.fleet.quotas.server:PART",
+        roles="coordinator.fleet.quotas.roles:ROLES",
         commands=(
             CliCommand(
                 "quota",
-                "coordinator.features.quotas.cli.commands:quota",
+                "coordinator.fleet.quotas.cli.commands:quota",
                 "Show or change quotas, and see who uses tokens and money.",
             ),
         ),
@@ -306,7 +304,7 @@ FEATURES: tuple[Feature, ...] = (
         commands=(
             CliCommand(
                 "lb",
-                "coordinator.features.tasks.edge.cli.commands:lb",
+                "coordinator.fleet.tasks.edge.cli.commands:lb",
                 "Configure nginx, HAProxy, Traefik or IIS ARR for the HTTP gateways.",
             ),
         ),

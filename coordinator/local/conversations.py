@@ -11,7 +11,7 @@ from functools import partial
 from itertools import zip_longest
 
 from coordinator.client import ClusterClient
-from coordinator.features.tasks.client import TaskHandle
+from coordinator.fleet.tasks.client import TaskHandle
 from coordinator.local.errors import LocalError
 from coordinator.local.local_cluster import wait_until
 from coordinator.local.quickstart import READY_TIMEOUT_S

@@ -31,7 +31,7 @@ from coordinator.common.model.cron import PRIORITY_CLASSES, CronJobSpec
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.accounts import check_access
 from coordinator.common.runtime.files import write_durably
-from coordinator.features.quotas.policy import DEV_PROFILE
+from coordinator.fleet.quotas.policy import DEV_PROFILE
 from coordinator.local.daemons import running_with
 from coordinator.local.errors import LocalError
 from coordinator.local.local_cluster import LocalCluster, WaitTimeout, make_config, wait_until

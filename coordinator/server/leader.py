@@ -37,7 +37,7 @@ from coordinator.core.raft.membership import MembershipChanges
 from coordinator.core.raft.protocol.engine import HEARTBEAT_INTERVAL_S
 from coordinator.core.raft.protocol.entry import COMMAND_BYTES_MAX
 from coordinator.core.serving import server_parts
-from coordinator.features.tasks.usage import SharedUsage
+from coordinator.fleet.tasks.usage import SharedUsage
 from coordinator.server.cluster_version import raise_cluster_version
 from coordinator.server.grants import GrantGate
 from coordinator.server.map_digests import ShardMapDigests

@@ -14,7 +14,7 @@ from coordinator.api.conversion import to_proto
 from coordinator.api.records import CapacityIndicator, Percentiles, ScalingDecision
 from coordinator.client import AsyncClusterClient
 from coordinator.common.console.session import now_unix_ms
-from coordinator.features.scaling.autoscaling.model import Decision
+from coordinator.fleet.scaling.autoscaling.model import Decision
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.period import Period, read_period
 from coordinator.ui.routing import View

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 
 from coordinator.api.records import ThreadEvent
-from coordinator.features.tasks.history import decode_value, shorten
+from coordinator.fleet.tasks.history import decode_value, shorten
 from coordinator.ui.waterfall import Row
 
 MESSAGE_CHARS_MAX = 20_000

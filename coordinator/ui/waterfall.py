@@ -14,11 +14,11 @@ from typing import Literal
 from coordinator.api.records import AttemptInfo, TaskInfo
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.console.formatting import word
-from coordinator.features.tasks.children import ENTRY_PREFIX
-from coordinator.features.tasks.cli.formatting import call_usage_text
-from coordinator.features.tasks.entry_details import EntryDetails, WakeCause
-from coordinator.features.tasks.history import Step, is_shown, shorten
-from coordinator.features.tasks.model_calls import ModelMessage
+from coordinator.fleet.tasks.children import ENTRY_PREFIX
+from coordinator.fleet.tasks.cli.formatting import call_usage_text
+from coordinator.fleet.tasks.entry_details import EntryDetails, WakeCause
+from coordinator.fleet.tasks.history import Step, is_shown, shorten
+from coordinator.fleet.tasks.model_calls import ModelMessage
 
 NAME_CHARS_MAX = 100
 TEXT_CHARS_MAX = 1_500

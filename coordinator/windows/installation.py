@@ -21,7 +21,7 @@ from coordinator.common.runtime.windows import acl
 from coordinator.common.tls import credentials
 from coordinator.common.tls.certificates import Role, ca_files, leaf_files
 from coordinator.features.auth.enrolment.join import join_cluster
-from coordinator.features.scaling.provisioning.provisioners import local
+from coordinator.fleet.scaling.provisioning.provisioners import local
 from coordinator.windows import counters
 from coordinator.windows.broker.policy import POLICY_VARIABLE, parse_policy
 from coordinator.windows.model import ACCOUNTS, Service, service_name

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from coordinator.common.runtime.files import make_private_directory, replace_file
 from coordinator.features.auth.enrolment.local_instance import WORKER_PREFIX, listening_options
-from coordinator.features.scaling.provisioning.provisioners.interface import ProvisionerError
-from coordinator.features.scaling.provisioning.provisioners.local import ARGUMENTS, LocalProvisioner
+from coordinator.fleet.scaling.provisioning.provisioners.interface import ProvisionerError
+from coordinator.fleet.scaling.provisioning.provisioners.local import ARGUMENTS, LocalProvisioner
 from coordinator.windows.model import ACCOUNTS, LOG_NAME, Service
 
 if os.name == "nt":

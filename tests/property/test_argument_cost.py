@@ -19,7 +19,7 @@ from pydantic import BaseModel, Field, Json
 
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.common.model.errors import InvalidArguments
-from coordinator.features.tasks.schemas import compile_schema
+from coordinator.fleet.tasks.schemas import compile_schema
 from worker_agent.common.argument_cost import is_cheap
 from worker_agent.sdk.handler import Handler
 from worker_agent.tasks.rpc.arguments.schema import find_problem

@@ -5,7 +5,7 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.features.scaling.autoscaling.deciding.inputs import Fleet
+from coordinator.fleet.scaling.autoscaling.deciding.inputs import Fleet
 from tests.support.drivers.scaled_pool import ScaledPool
 
 LOADS = st.sampled_from([None, 0, 1]) | st.floats(0, 2_000)

@@ -34,8 +34,8 @@ from coordinator.common.model.errors import Forbidden, InvalidRequest, Unauthent
 from coordinator.common.model.options import DAY_S
 from coordinator.features.auth.tokens.machine import revoke_token
 from coordinator.features.auth.tokens.user_tokens import ALGORITHM, _signing_key, public_key
-from coordinator.features.tasks.model import parse_priority
-from coordinator.features.tasks.waits import admits, sender_rules
+from coordinator.fleet.tasks.model import parse_priority
+from coordinator.fleet.tasks.waits import admits, sender_rules
 from tests.support.fakes.tokens import Tokens
 from tests.support.virtual_time import skipping_waits
 from worker_agent.cluster.blobs.service import check_may_name

@@ -16,8 +16,8 @@ from functools import partial
 from coordinator.api.v1.dispatch_pb2 import CreditRequest
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.common.runtime.background import BackgroundTasks
-from coordinator.features.tasks import model
-from coordinator.features.tasks.screening import BATCH_S
+from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.screening import BATCH_S
 from tests.support.drivers.owner import POOL, Attempt, Fleet
 from tests.support.fakes.grants import KEYS
 from tests.support.virtual_time import skipping_waits

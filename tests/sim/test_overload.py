@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.model.errors import WouldMissDeadline
-from coordinator.features.scaling.autoscaling.measuring.demand import DemandTracker
+from coordinator.fleet.scaling.autoscaling.measuring.demand import DemandTracker
 from tests.sim.overload import CAPACITY_PER_S, Turn, Work, count_refused, first_token_p99_s, running_world
 from tests.support.drivers.owner import POOL
 

@@ -16,7 +16,7 @@ from uuid import uuid4
 from coordinator.api import records
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig, RaftSettings
-from coordinator.features.tasks.model import DEFAULT_SLOTS
+from coordinator.fleet.tasks.model import DEFAULT_SLOTS
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.forking import ForkedDaemon
 from tests.support.waiting import SLOWDOWN, WAIT_S

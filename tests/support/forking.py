@@ -37,7 +37,7 @@ MODULES = {
     "worker-agent": (
         *_COMMON,
         "worker_agent.main",
-        "worker_agent.agent",
+        "worker_agent.daemon.agent",
         "worker_agent.tasks.executor.executor",
         "worker_agent.tasks.gateway.server",
     ),

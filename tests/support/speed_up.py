@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from coordinator.api.v1.alert_types_pb2 import AlertRule
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.monitoring.alerts.rules import BUILT_IN
+from coordinator.fleet.monitoring.alerts.rules import BUILT_IN
 
 
 def site_module(factor: int) -> str:
@@ -19,12 +19,12 @@ def site_module(factor: int) -> str:
 import os, sys
 programs = [os.path.basename(each) for each in sys.orig_argv]
 if "coordinator" in programs:
-    from coordinator.features.monitoring.alerts import evaluation
-    from coordinator.features.monitoring import hangs
+    from coordinator.fleet.monitoring.alerts import evaluation
+    from coordinator.fleet.monitoring import hangs
     evaluation.NO_DATA_MS //= {factor}
     hangs.QUIET_S_MIN /= {factor}
 elif any(each.startswith(("worker-agent", "worker_agent.")) for each in programs):
-    from coordinator.features.monitoring import samples
+    from coordinator.fleet.monitoring import samples
     from worker_agent.runtime.llm import health
     samples.EVENT_WINDOW_S /= {factor}
     health.UNANSWERED_S /= {factor}

@@ -20,7 +20,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import SystemClock
-from coordinator.features.tasks.client import TaskRequest
+from coordinator.fleet.tasks.client import TaskRequest
 from coordinator.local.app import EXAMPLE_APP
 from coordinator.local.dashboard import running_dashboard
 from coordinator.local.local_cluster import LocalCluster, wait_until

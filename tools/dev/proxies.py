@@ -11,8 +11,8 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
-from coordinator.features.tasks.edge.model import Backend, Edge
-from coordinator.features.tasks.edge.render import RENDERERS
+from coordinator.fleet.tasks.edge.model import Backend, Edge
+from coordinator.fleet.tasks.edge.render import RENDERERS
 from coordinator.local.daemons import program
 from coordinator.local.local_cluster import wait_until
 from coordinator.local.ports import free_ports

@@ -10,7 +10,7 @@ from coordinator.apps.threads.model import channel_task
 from coordinator.common.model.errors import QueueFull
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import store_value
-from coordinator.features.tasks.payloads import to_json
+from coordinator.fleet.tasks.payloads import to_json
 from worker_agent.common.protocol.requests import Submission
 from worker_agent.errors import Outage
 from worker_agent.runtime.replay.entries.identity import digest

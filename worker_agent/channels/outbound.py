@@ -8,7 +8,7 @@ from typing import Literal, assert_never
 from coordinator.api.records import Attachment, ThreadEvent
 from coordinator.apps.threads.calls import File
 from coordinator.common.model.errors import Refused
-from coordinator.features.tasks.notices import OVER_BUDGET, with_renewal
+from coordinator.fleet.tasks.notices import OVER_BUDGET, with_renewal
 from worker_agent.channels import model
 from worker_agent.channels.buttons import Buttons, Question
 from worker_agent.channels.fallback import pass_on

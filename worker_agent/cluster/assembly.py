@@ -30,7 +30,7 @@ from coordinator.common.runtime.build import build_version
 from coordinator.common.tls.certificates import Role
 from coordinator.features.auth.access.guard import Guard
 from coordinator.features.auth.keys.grants import Grants
-from coordinator.features.tasks.client import AsyncTasksClient
+from coordinator.fleet.tasks.client import AsyncTasksClient
 from worker_agent.cluster.blobs.backup import BlobBackups
 from worker_agent.cluster.blobs.bucket import S3Bucket
 from worker_agent.cluster.blobs.collector import BlobCollector, Released

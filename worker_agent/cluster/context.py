@@ -14,7 +14,7 @@ from coordinator.common.rpc.masters import Masters
 from coordinator.common.rpc.workers import WorkerLinks
 from coordinator.common.runtime.endpoints import WorkerPort
 from coordinator.common.tls.credentials import Credentials
-from coordinator.features.tasks.router import TaskRouter
+from coordinator.fleet.tasks.router import TaskRouter
 from worker_agent.cluster.session.assignments import Stored
 from worker_agent.cluster.session.cluster_clock import ClusterClock
 from worker_agent.cluster.session.contact import LeaderContact

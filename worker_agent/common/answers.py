@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from coordinator.api import records
 from coordinator.api.v1.thread_pb2 import ExpectedAnswer
-from coordinator.features.tasks.schemas import compile_schema
+from coordinator.fleet.tasks.schemas import compile_schema
 
 NEEDS_FORM = "This question needs a form, which is not available here. Please answer it in the app."
 """What a client says in place of its buttons, if a yes does not fit."""

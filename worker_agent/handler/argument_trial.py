@@ -25,7 +25,7 @@ from cachetools import TTLCache
 from coordinator.common.model.errors import InvalidArguments
 from coordinator.common.runtime.open_files import OPEN_FILES_MAX
 from coordinator.features.blobs.reference import split_reference
-from coordinator.features.tasks.json_budget import count_items
+from coordinator.fleet.tasks.json_budget import count_items
 from worker_agent.common.argument_cost import CPU_S_MAX, SHARED_ITEMS_MAX, TOO_COSTLY, cpu_s_max
 from worker_agent.common.fair_lock import FairLock
 from worker_agent.common.protocol.requests import Invocation

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from coordinator.common.model.errors import ConfigError
-from coordinator.features.tasks.model import is_internal
+from coordinator.fleet.tasks.model import is_internal
 from worker_agent.handler.loader import add_app_directory, load_app, skip_breakpoints
 
 

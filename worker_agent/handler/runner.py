@@ -14,8 +14,8 @@ from weakref import WeakValueDictionary
 from coordinator.common.model.errors import QuotaTooSmall
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value, store_value
-from coordinator.features.tasks.losses import refuses_losses
-from coordinator.features.tasks.model import ERROR_CHARS_MAX
+from coordinator.fleet.tasks.losses import refuses_losses
+from coordinator.fleet.tasks.model import ERROR_CHARS_MAX
 from worker_agent.common.cache.private import key_prefix
 from worker_agent.common.process.release import release_advice
 from worker_agent.common.protocol.requests import Changes, Invocation, Runtime

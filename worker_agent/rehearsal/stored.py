@@ -16,7 +16,7 @@ from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.thread_pb2 import ThreadRange
 from coordinator.apps.deployments.rehearsal import reads
 from coordinator.features.blobs.transfer import load_value
-from coordinator.features.tasks.children import Child
+from coordinator.fleet.tasks.children import Child
 from worker_agent.common.protocol import requests
 from worker_agent.common.protocol.requests import Invocation, JournalEntry, Runtime
 from worker_agent.rehearsal.blobs import MemoryBlobs

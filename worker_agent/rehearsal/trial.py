@@ -19,7 +19,7 @@ from coordinator.api.v1.state_pb2 import ReadRequest, ReadResponse, ScanRequest,
 from coordinator.apps.deployments.rehearsal import reads
 from coordinator.apps.deployments.rehearsal.job import Outcome, Verdict
 from coordinator.apps.deployments.rehearsal.sample import is_running_code
-from coordinator.features.tasks.differences import Difference
+from coordinator.fleet.tasks.differences import Difference
 from worker_agent.common.protocol import requests
 from worker_agent.common.protocol.requests import R, Request
 from worker_agent.errors import NonDeterministic

@@ -17,7 +17,7 @@ from coordinator.api.v1.task_pb2 import TaskInfo
 from coordinator.apps.deployments.rehearsal.job import Job, Verdict
 from coordinator.apps.deployments.rehearsal.reads import GetTask
 from coordinator.common.config.sdk import CacheSettings, SandboxSettings
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.handler.runner import Runner
 from worker_agent.rehearsal.command import Command, ReadFailed

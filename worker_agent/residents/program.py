@@ -29,7 +29,7 @@ from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.hosts import HostRule
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.features.blobs.reference import RESIDENT_PREFIX
-from coordinator.features.tasks.model import RESIDENT_FULL
+from coordinator.fleet.tasks.model import RESIDENT_FULL
 from worker_agent.common.protocol.requests import (
     EVICT,
     LEAVE,

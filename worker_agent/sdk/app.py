@@ -10,8 +10,8 @@ from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6, PipelineDefinition,
 from coordinator.apps.connections.model import POOL as CONNECTIONS_POOL
 from coordinator.common.model.options import DAY_S, check_id
 from coordinator.common.schedule.parser import schedule_error
-from coordinator.features.tasks import model
-from coordinator.features.tasks.notices import NoticeKind, parse_notices
+from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.notices import NoticeKind, parse_notices
 from worker_agent.common.protocol.webhooks import Reply
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.decorators import Async, BatchDecorator, Declared, P, T, TaskDecorator

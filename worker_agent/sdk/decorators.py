@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, ParamSpec, Protocol, TypeVar, overload
 
-from coordinator.features.tasks.functions import Returned_co, TaskFunction
+from coordinator.fleet.tasks.functions import Returned_co, TaskFunction
 
 P = ParamSpec("P")
 T = TypeVar("T")

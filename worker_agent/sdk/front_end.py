@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from coordinator.features.tasks.waits import WAIT_S_MAX
+from coordinator.fleet.tasks.waits import WAIT_S_MAX
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.sdk.context import Context

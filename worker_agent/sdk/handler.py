@@ -19,10 +19,10 @@ from pydantic.json_schema import GenerateJsonSchema
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.apps.threads.model import CALLER_MESSAGES
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest
-from coordinator.features.tasks.functions import Declaration, declare
-from coordinator.features.tasks.json_budget import OverBudget, current_json_budget
-from coordinator.features.tasks.payloads import to_json
-from coordinator.features.tasks.unset_fields import UNSET_FIELDS, mark_unset
+from coordinator.fleet.tasks.functions import Declaration, declare
+from coordinator.fleet.tasks.json_budget import OverBudget, current_json_budget
+from coordinator.fleet.tasks.payloads import to_json
+from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS, mark_unset
 from worker_agent.common.argument_cost import is_cheap
 from worker_agent.runtime.values.ambiguity import (
     check_round_trip,

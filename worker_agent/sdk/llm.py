@@ -17,7 +17,7 @@ from pydantic import BaseModel
 from coordinator.apps.threads.model import PHONE_THREAD
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.providers import OPENAI
-from coordinator.features.tasks.differences import Difference
+from coordinator.fleet.tasks.differences import Difference
 from worker_agent.common.metrics import record
 from worker_agent.common.model_errors import ModelError
 from worker_agent.common.protocol.requests import JournalEntry

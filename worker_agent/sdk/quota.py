@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.features.quotas.usage import check_model, usage_of_total
+from coordinator.fleet.quotas.usage import check_model, usage_of_total
 from worker_agent.common.protocol.requests import ReserveTokens, Runtime
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.metering.reservations import Reservation, hold, open_reservation

@@ -13,7 +13,7 @@ from typing import Any
 from coordinator.common.model.errors import Forbidden, InvalidRequest
 from coordinator.common.model.keys import check_key
 from coordinator.common.runtime.backoff import backoff_s
-from coordinator.features.tasks.waits import check_duration
+from coordinator.fleet.tasks.waits import check_duration
 from worker_agent.common.model_errors import ModelRefusal
 from worker_agent.common.protocol.requests import Now
 from worker_agent.errors import OutcomeUnknown, PermanentError, StepTimeout

@@ -18,8 +18,8 @@ from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.model.options import parse_json_object
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.runtime.shielding import shield
-from coordinator.features.tasks.client import AsyncTaskHandle, AsyncTasksClient
-from coordinator.features.tasks.router import TaskRouter
+from coordinator.fleet.tasks.client import AsyncTaskHandle, AsyncTasksClient
+from coordinator.fleet.tasks.router import TaskRouter
 
 _log = logging.getLogger(__name__)
 

@@ -36,8 +36,8 @@ from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import CoordinatorError, InvalidArguments
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.cron.codec import declared_job, loop_to_proto
-from coordinator.features.tasks import model
-from coordinator.features.tasks.unset_fields import UNSET_FIELDS
+from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS
 from worker_agent.cluster.state.writes import PendingWrite
 from worker_agent.cluster.storage.interface import Reader
 from worker_agent.rehearsal.blobs import MemoryBlobs

@@ -44,17 +44,17 @@ from coordinator.common.model.errors import (
 from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.files import remove_tree
 from coordinator.features.blobs.transfer import upload
-from coordinator.features.tasks import model
-from coordinator.features.tasks.functions import (
+from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.functions import (
     Returned,
     TaskFunction,
     check_arguments,
     result_decoder,
     task_name,
 )
-from coordinator.features.tasks.model_calls import ModelCall
-from coordinator.features.tasks.router import task_result
-from coordinator.features.tasks.waits import new_signal, set_sender
+from coordinator.fleet.tasks.model_calls import ModelCall
+from coordinator.fleet.tasks.router import task_result
+from coordinator.fleet.tasks.waits import new_signal, set_sender
 from worker_agent.cluster.telemetry.recorded import RecordedMetrics
 from worker_agent.common.protocol.requests import Wait
 from worker_agent.common.protocol.settings import CacheTuning, SdkSettings

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
-from coordinator.features.tasks.functions import check_arguments
-from coordinator.features.tasks.json_budget import OverBudget, limited
-from coordinator.features.tasks.model import WEBHOOK_KEY_PREFIX, parse_priority
+from coordinator.fleet.tasks.functions import check_arguments
+from coordinator.fleet.tasks.json_budget import OverBudget, limited
+from coordinator.fleet.tasks.model import WEBHOOK_KEY_PREFIX, parse_priority
 from worker_agent.common.protocol.webhooks import NO_CONTENT, Reply, Routed
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.values.payloads import encode_arguments

@@ -11,7 +11,7 @@ from coordinator.apps.connections.model import check_name
 from coordinator.common.model.keys import key_hash
 from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
-from coordinator.features.tasks.client import open_router
+from coordinator.fleet.tasks.client import open_router
 
 
 class AsyncConnectionsClient(Namespace):

@@ -14,7 +14,7 @@ from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import MachinePart
 from coordinator.core.machine.state import RowChanged, State
 from coordinator.core.machine.table import Table
-from coordinator.features.tasks.catalog import RELEASE_NUMBERS
+from coordinator.fleet.tasks.catalog import RELEASE_NUMBERS
 
 
 class ReleasesChanged(RowChanged[ReleaseHistory]):

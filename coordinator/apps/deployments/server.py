@@ -24,7 +24,7 @@ from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, Problem, ServerPart, Service, require_leader
 from coordinator.features.auth.keys.machine import CLUSTER_KEYS
-from coordinator.features.tasks.catalog import INSTANCES, TASKS
+from coordinator.fleet.tasks.catalog import INSTANCES, TASKS
 
 RELEASE_BYTES_MAX = 32 << 10
 

@@ -16,9 +16,9 @@ from coordinator.common.console.session import Group, Session, now_unix_ms, pass
 from coordinator.common.console.table import Column, table
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.escaping import escape
-from coordinator.features.tasks.cli.tasks import show_logs
-from coordinator.features.tasks.model import LIST_RESIDENTS_MAX, LIST_TASKS_DEFAULT
-from coordinator.features.tasks.router import check_complete
+from coordinator.fleet.tasks.cli.tasks import show_logs
+from coordinator.fleet.tasks.model import LIST_RESIDENTS_MAX, LIST_TASKS_DEFAULT
+from coordinator.fleet.tasks.router import check_complete
 
 
 @click.group(cls=Group)

@@ -13,9 +13,9 @@ from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refus
 from coordinator.common.model.keys import check_key, key_hash
 from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
-from coordinator.features.tasks.client import AsyncTaskHandle, open_router
-from coordinator.features.tasks.model import LIST_RESIDENTS_MAX, LIST_TASKS_DEFAULT
-from coordinator.features.tasks.router import check_complete
+from coordinator.fleet.tasks.client import AsyncTaskHandle, open_router
+from coordinator.fleet.tasks.model import LIST_RESIDENTS_MAX, LIST_TASKS_DEFAULT
+from coordinator.fleet.tasks.router import check_complete
 
 
 class AsyncResidentsClient(Namespace):

@@ -17,7 +17,7 @@ from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace, encode_record
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.common.tls import attribution
-from coordinator.features.tasks.functions import (
+from coordinator.fleet.tasks.functions import (
     TaskFunction,
 )
 

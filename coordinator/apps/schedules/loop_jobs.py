@@ -20,7 +20,7 @@ from coordinator.core.machine.state import Change, State
 from coordinator.features.cron.codec import declared_job, job_spec_to_proto
 from coordinator.features.cron.config_jobs import PROPOSALS_MAX
 from coordinator.features.cron.machine.tables import JOBS, JobChanged
-from coordinator.features.tasks.catalog import TASKS, CatalogChanged
+from coordinator.fleet.tasks.catalog import TASKS, CatalogChanged
 
 
 class AppJobsControl:

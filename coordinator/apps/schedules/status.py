@@ -15,7 +15,7 @@ from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition, ScheduleInfo, ScheduleStatus
 from coordinator.apps.schedules.model import time_after
 from coordinator.common.model.keys import SYSTEM_PREFIX, TIMER_PREFIX
-from coordinator.features.tasks.model import ERROR_CHARS_MAX
+from coordinator.fleet.tasks.model import ERROR_CHARS_MAX
 
 FINISHED_KEPT_MS = 86_400_000
 """How long a one-time schedule stays visible after its run."""

@@ -17,7 +17,7 @@ from coordinator.common.rpc.blocking import blocking
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.common.rpc.outcomes import after_change
-from coordinator.features.tasks.client import open_router
+from coordinator.fleet.tasks.client import open_router
 
 REENCRYPTION_TIMEOUT_S = 300.0
 

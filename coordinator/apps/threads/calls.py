@@ -26,10 +26,10 @@ from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refus
 from coordinator.common.model.keys import check_key, key_hash
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
-from coordinator.features.tasks.waits import new_answer
+from coordinator.fleet.tasks.waits import new_answer
 
 if TYPE_CHECKING:  # Handler processes import this module, and would otherwise load gRPC and TLS for nothing.
-    from coordinator.features.tasks.router import TaskRouter
+    from coordinator.fleet.tasks.router import TaskRouter
 
 
 class File(NamedTuple):

@@ -18,9 +18,9 @@ from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.blobs.transfer import download_value
-from coordinator.features.tasks.client import AsyncTaskHandle, TaskHandle, open_router
-from coordinator.features.tasks.functions import Returned, TaskFunction, result_decoder, task_name
-from coordinator.features.tasks.model import parse_on_busy
+from coordinator.fleet.tasks.client import AsyncTaskHandle, TaskHandle, open_router
+from coordinator.fleet.tasks.functions import Returned, TaskFunction, result_decoder, task_name
+from coordinator.fleet.tasks.model import parse_on_busy
 
 
 class AsyncThreadsClient(Namespace):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coordinator.api.records import Thread, ThreadEvent, ThreadMatch
 from coordinator.common.console.output import multiline
-from coordinator.features.tasks.history import shorten
+from coordinator.fleet.tasks.history import shorten
 
 TOOL_CHARS_MAX = 200
 

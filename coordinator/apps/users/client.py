@@ -34,10 +34,10 @@ from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 from coordinator.common.rpc.locator import StrPath
 from coordinator.features.blobs.client import AsyncBlobsClient
 from coordinator.features.blobs.reference import RESIDENT_PREFIX, WORKSPACE_KEY
-from coordinator.features.quotas.client import AsyncQuotasClient
-from coordinator.features.quotas.usage import UsageTotal
-from coordinator.features.tasks.client import open_router
-from coordinator.features.tasks.model import LIST_TASKS_MAX, state_name
+from coordinator.fleet.quotas.client import AsyncQuotasClient
+from coordinator.fleet.quotas.usage import UsageTotal
+from coordinator.fleet.tasks.client import open_router
+from coordinator.fleet.tasks.model import LIST_TASKS_MAX, state_name
 
 
 class AsyncUsersClient(Namespace):

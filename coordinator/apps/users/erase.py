@@ -26,7 +26,7 @@ from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.outcomes import single_attempt
 from coordinator.common.rpc.workers import WorkerLink
 from coordinator.common.tls import attribution
-from coordinator.features.quotas.client import AsyncQuotasClient
+from coordinator.fleet.quotas.client import AsyncQuotasClient
 
 CALL_S_MIN = 10.0
 """A worker works for some seconds before it answers."""

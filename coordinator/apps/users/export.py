@@ -34,7 +34,7 @@ from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.workers import WorkerLink
 from coordinator.features.blobs.reference import NAME_PREFIX, Reference, parse_reference
 from coordinator.features.blobs.remote import RemoteBlobs
-from coordinator.features.quotas.client import AsyncQuotasClient
+from coordinator.fleet.quotas.client import AsyncQuotasClient
 
 ATTEMPTS = 3
 """A failover ends the snapshot, and the export starts again."""

@@ -14,7 +14,7 @@ from coordinator.common.model.errors import TimedOut, VersionConflict
 from coordinator.common.model.keys import PURGE_KEY
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.masters import new_request_id
-from coordinator.features.tasks.client import AsyncTasksClient
+from coordinator.fleet.tasks.client import AsyncTasksClient
 
 
 async def reindex_links(connection: Connection, user: str, *, is_suspended: bool) -> dict[str, LinkOutcome]:

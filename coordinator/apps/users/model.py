@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from coordinator.apps.users.file import Record
-from coordinator.features.quotas.usage import UsageTotal
+from coordinator.fleet.quotas.usage import UsageTotal
 
 LinkOutcome = Literal["linked", "pending", "taken", "no_channel", "skipped"]
 """A channel link after an import: it works, its task has yet to run, it was dropped because another user has the

@@ -19,7 +19,7 @@ from coordinator.common.config.addresses import is_loopback
 from coordinator.common.model.clock import CLOCK_OFFSET_MAX_S, CLOCK_OFFSET_WARN_S, format_offset
 from coordinator.common.model.formatting import format_names
 from coordinator.common.tls.certificates import RENEWAL_WINDOW, Role
-from coordinator.features.tasks.summary import describe_incomplete
+from coordinator.fleet.tasks.summary import describe_incomplete
 
 DISK_PERCENT_WARNING = 85
 DISK_PERCENT_FAILED = 95

@@ -23,7 +23,7 @@ from coordinator.common.runtime.build import build_version
 from coordinator.common.tls.certificates import Identity, Role, describe, id_dns_name, role_dns_name
 from coordinator.common.tls.credentials import Credentials
 from coordinator.common.tls.tls import reason_of
-from coordinator.features.tasks.summary import QueueSummary
+from coordinator.fleet.tasks.summary import QueueSummary
 
 PROBES_MAX = 32
 """Concurrent probes. With the default timeout, 100 silent daemons take about 40 s."""

@@ -20,8 +20,8 @@ from coordinator.common.config.loader import worker_settings
 from coordinator.common.console.output import join_lines
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.retry import may_retry
-from coordinator.features.quotas.policy import describe_user_budget
-from coordinator.features.tasks.balancing.pool import SERVING
+from coordinator.fleet.quotas.policy import describe_user_budget
+from coordinator.fleet.tasks.balancing.pool import SERVING
 from coordinator.local.machine import TOKEN_NAME, Machine, MachineCluster
 
 TOKEN_DAYS = 365

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from coordinator.api.v1.metrics_pb2 import Histogram, HistogramReport
 from coordinator.common.metrics.buckets import BUCKET_MAX, PERCENTS, percentiles_ms
 from coordinator.common.metrics.registry import CLUSTER, LATENCIES, Subject
-from coordinator.features.tasks.model import CLASSES
+from coordinator.fleet.tasks.model import CLASSES
 
 SLICE_MS = 10_000
 WINDOW_MS = 60_000

@@ -3,7 +3,7 @@
 A cause id links related records. Pass it as `extra={"cause": ...}`, or use `with cause(...)` to set it for a block and
 the tasks started in it.
 
-    2026-01-05T10:30:00.123Z INFO    w1 worker_agent.agent: launch loop_01 ended cause=cron/loop_01/4711
+    2026-01-05T10:30:00.123Z INFO    w1 worker_agent.daemon.agent: launch loop_01 ended cause=cron/loop_01/4711
 """
 
 from __future__ import annotations

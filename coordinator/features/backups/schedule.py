@@ -30,7 +30,7 @@ from coordinator.core.machine.state import State
 from coordinator.core.serving import Master, Problem, wait_out_hold
 from coordinator.features.backups.destination import OwnDestination, RemoteDestination, cluster_label
 from coordinator.features.backups.location import is_postdated, oldest_first
-from coordinator.features.monitoring.monitor import Monitor
+from coordinator.fleet.monitoring.monitor import Monitor
 
 SURVEY_S = 5.0
 """How often the masters are asked for their schedules. It is also the time that workers get to find a new leader."""

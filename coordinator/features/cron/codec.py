@@ -19,7 +19,7 @@ from coordinator.common.model.cron import (
     SkippedInterval,
 )
 from coordinator.common.schedule.parser import split_zone
-from coordinator.features.tasks.model import parse_priority
+from coordinator.fleet.tasks.model import parse_priority
 
 _DEFAULT_SPEC = CronJobSpec(id="", schedule="")
 

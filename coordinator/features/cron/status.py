@@ -13,7 +13,7 @@ from coordinator.common.schedule.parser import format_wall
 from coordinator.core.machine.state import State
 from coordinator.core.placement.projection import is_draining
 from coordinator.features.cron.machine.tables import JOBS, LAUNCH_COUNTS, LAUNCH_TIMES, LAUNCHES
-from coordinator.features.tasks.catalog import PIPELINES, TASKS
+from coordinator.fleet.tasks.catalog import PIPELINES, TASKS
 
 TIME_AHEAD_MS = 5_000
 """How far the Raft log's time must be ahead of the wall clock for the status to warn, in milliseconds.

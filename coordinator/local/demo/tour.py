@@ -13,9 +13,9 @@ from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.table import paragraph
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.features.scaling.autoscaling.model import Decision
-from coordinator.features.tasks.cli.formatting import pool_text
-from coordinator.features.tasks.summary import PoolSummary
+from coordinator.fleet.scaling.autoscaling.model import Decision
+from coordinator.fleet.tasks.cli.formatting import pool_text
+from coordinator.fleet.tasks.summary import PoolSummary
 from coordinator.local.demo.users import CALM_TURNS_PER_S, USER_NAMES, Users
 from coordinator.local.errors import LocalError
 from coordinator.local.local_cluster import LocalCluster, WaitTimeout, wait_until

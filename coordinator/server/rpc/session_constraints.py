@@ -8,7 +8,7 @@ from coordinator.common.model.errors import Forbidden
 from coordinator.common.tls.constraints import allows_gateway, allows_pool, require_value
 from coordinator.core.machine.shard_index import shards_naming
 from coordinator.core.machine.state import State
-from coordinator.features.tasks.catalog import INSTANCES
+from coordinator.fleet.tasks.catalog import INSTANCES
 
 
 def check_hello(hello: Hello, constraints: WorkerConstraints, state: State) -> None:

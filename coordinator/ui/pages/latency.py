@@ -6,7 +6,7 @@ from coordinator.api.records import LatencyRow
 from coordinator.client import AsyncClusterClient
 from coordinator.common.console.session import now_unix_ms
 from coordinator.common.metrics.registry import LATENCIES
-from coordinator.features.monitoring.histograms.store import RETENTION_MS
+from coordinator.fleet.monitoring.histograms.store import RETENTION_MS
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.charts import percentile_figure
 from coordinator.ui.period import Period, read_period

@@ -9,7 +9,7 @@ from functools import partial
 from itertools import chain
 
 from coordinator.api.records import Event
-from coordinator.features.monitoring.capacity import ALTERNATIVES, INDICATORS
+from coordinator.fleet.monitoring.capacity import ALTERNATIVES, INDICATORS
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.charts import indicator_figure, read_history
 from coordinator.ui.pages.events import EVENTS_READ, latest_events

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from coordinator.features.quotas.cli.commands import rule_settings, scope_label
-from coordinator.features.quotas.model import SHOWN, has_counter
+from coordinator.fleet.quotas.cli.commands import rule_settings, scope_label
+from coordinator.fleet.quotas.model import SHOWN, has_counter
 from coordinator.ui.routing import Context, View, gather
 
 

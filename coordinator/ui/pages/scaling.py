@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.features.monitoring.capacity import FORMULA_NOTE
+from coordinator.fleet.monitoring.capacity import FORMULA_NOTE
 from coordinator.ui.charts import FORECAST_AHEAD_MS, read_history, scaling_figure
 from coordinator.ui.period import read_period
 from coordinator.ui.routing import Action, Context, Done, PageRoute, View, gather

@@ -15,9 +15,9 @@ from coordinator.api.conversion import from_proto
 from coordinator.api.records import TaskInfo
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound
-from coordinator.features.tasks.cli.formatting import arguments_text, cached_share_text
-from coordinator.features.tasks.history import LogLine, shorten
-from coordinator.features.tasks.router import TaskRouter
+from coordinator.fleet.tasks.cli.formatting import arguments_text, cached_share_text
+from coordinator.fleet.tasks.history import LogLine, shorten
+from coordinator.fleet.tasks.router import TaskRouter
 from coordinator.ui.cache import REFRESH_S, SLOW_REFRESH_S
 from coordinator.ui.routing import Context, PageRoute, View
 from coordinator.ui.transcript import without_bookkeeping

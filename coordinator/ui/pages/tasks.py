@@ -6,9 +6,9 @@ import json
 
 from coordinator.api.conversion import to_proto
 from coordinator.common.model.errors import InvalidArguments, RefusalReason, Refused
-from coordinator.features.tasks.model import find_definition, submittable_names
-from coordinator.features.tasks.summary import QueueSummary
-from coordinator.features.tasks.waits import new_answer, parse_value
+from coordinator.fleet.tasks.model import find_definition, submittable_names
+from coordinator.fleet.tasks.summary import QueueSummary
+from coordinator.fleet.tasks.waits import new_answer, parse_value
 from coordinator.local.app import example_arguments
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.period import read_period

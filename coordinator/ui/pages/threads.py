@@ -7,7 +7,7 @@ from urllib.parse import urlencode
 
 from coordinator.api.records import ThreadMatches
 from coordinator.apps.threads.formatting import activity, describe
-from coordinator.features.tasks.waits import parse_value
+from coordinator.fleet.tasks.waits import parse_value
 from coordinator.ui.cache import REFRESH_S, SLOW_REFRESH_S
 from coordinator.ui.pages.task import BLOCK_REFRESH_S, FirstSteps, first_steps
 from coordinator.ui.routing import Action, Context, Done, PageRoute, View

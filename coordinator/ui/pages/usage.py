@@ -7,8 +7,8 @@ from collections import defaultdict
 from collections.abc import Sequence
 from datetime import UTC, date, datetime, timedelta
 
-from coordinator.features.quotas.cli.usage import notes, numbers
-from coordinator.features.quotas.usage import UsageTotal
+from coordinator.fleet.quotas.cli.usage import notes, numbers
+from coordinator.fleet.quotas.usage import UsageTotal
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.charts import Figure
 from coordinator.ui.routing import Context, View, gather

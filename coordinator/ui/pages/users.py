@@ -13,8 +13,8 @@ from coordinator.common.model.errors import InvalidRequest, TaskNotFound
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
 from coordinator.common.model.logs import LOG_MARKER
 from coordinator.features.blobs.reference import parse_reference
-from coordinator.features.quotas.cli.commands import TOP_COUNTERS
-from coordinator.features.quotas.model import RANKED, check_choice
+from coordinator.fleet.quotas.cli.commands import TOP_COUNTERS
+from coordinator.fleet.quotas.model import RANKED, check_choice
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.pages.quotas import read_quotas
 from coordinator.ui.pages.usage import chosen_days, read_usage

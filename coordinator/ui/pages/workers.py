@@ -6,7 +6,7 @@ from coordinator.cli.moves import copy_text
 from coordinator.cli.traffic import Busiest, find_busiest
 from coordinator.cli.worker_health import CHECK_LABELS, LAYERS, health_report
 from coordinator.client import AsyncClusterClient
-from coordinator.features.tasks.summary import describe_balancers
+from coordinator.fleet.tasks.summary import describe_balancers
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.ring import owner_paths
 from coordinator.ui.routing import Action, Context, Done, PageRoute, View, gather

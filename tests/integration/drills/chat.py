@@ -22,7 +22,7 @@ from coordinator.common.config.sections.monitoring import MonitoringSettings
 from coordinator.common.config.sections.provisioner import ProvisionerSettings
 from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.tasks.model import DEFAULT_POOL
+from coordinator.fleet.tasks.model import DEFAULT_POOL
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import unique_name
 from tests.support.waiting import WAIT_S, wait_until

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.features.tasks.model import DEFAULT_POOL
+from coordinator.fleet.tasks.model import DEFAULT_POOL
 from tests.integration.drills.chat import serve_chat
 from tests.support.faults.contention import busy_disk, congested_loopback, limited_instances
 from tests.support.faults.hosts import run_on_hosts

@@ -19,10 +19,10 @@ from coordinator.common.config.sections.scaling import BUILT_IN_RULES
 from coordinator.common.metrics.expression import parse
 from coordinator.common.metrics.registry import METRICS
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.features.monitoring import capacity
-from coordinator.features.monitoring.alerts.evaluation import NO_DATA_MS
-from coordinator.features.monitoring.alerts.rules import BUILT_IN
-from coordinator.features.tasks.client import TaskHandle
+from coordinator.fleet.monitoring import capacity
+from coordinator.fleet.monitoring.alerts.evaluation import NO_DATA_MS
+from coordinator.fleet.monitoring.alerts.rules import BUILT_IN
+from coordinator.fleet.tasks.client import TaskHandle
 from tests.integration.drills.operator import Operator, operate
 from tests.support.faults.small_disk import fill, small_disk_or_none
 from tests.support.waiting import WAIT_S, wait_until
@@ -89,7 +89,7 @@ def test_every_metric_that_the_product_reads_is_emitted(operator: Operator) -> N
     conditions += [rule.when for rules in BUILT_IN_RULES.values() for rule in rules]
     missing = {name for condition in conditions for name in parse(condition).metrics}
     missing |= {*capacity.INDICATORS, *(name for name, _ in capacity.ALTERNATIVES.values())}
-    for path in (ROOT / "coordinator/features/scaling").rglob("*.py"):  # Policies read metrics by name.
+    for path in (ROOT / "coordinator/fleet/scaling").rglob("*.py"):  # Policies read metrics by name.
         constants = (node.value for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Constant))
         missing |= METRICS.keys() & set(constants)
     missing -= {*DEPEND_ON_THE_HOST, "demand_forecast"}  # A forecast needs hours of history.

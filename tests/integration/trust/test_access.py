@@ -18,7 +18,7 @@ from coordinator.client import ClusterClient, mint_user_token
 from coordinator.common.config.sections.sign_in import SignInSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.tasks.model import WEBHOOK_KEY_PREFIX
+from coordinator.fleet.tasks.model import WEBHOOK_KEY_PREFIX
 from coordinator.local.local_cluster import LocalCluster
 from coordinator.local.quickstart import with_cross_user_instances
 from tests.support.app_cluster import app_cluster

@@ -45,8 +45,8 @@ from coordinator.common.tls import tls
 from coordinator.common.tls.certificates import Role, leaf_files, role_dns_name
 from coordinator.common.tls.credentials import Credentials, load
 from coordinator.features.auth.enrolment.join import join_cluster
-from coordinator.features.tasks.model import task_hash
-from coordinator.features.tasks.waits import new_signal
+from coordinator.fleet.tasks.model import task_hash
+from coordinator.fleet.tasks.waits import new_signal
 from coordinator.local.daemons import Daemon
 from coordinator.local.local_cluster import LocalCluster
 from coordinator.local.quickstart import with_cross_user_instances
@@ -60,7 +60,7 @@ from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 from worker_agent.common.link.client import Links
 from worker_agent.common.link.relay import RELAY_METHOD
-from worker_agent.link_methods import LINK_METHODS
+from worker_agent.daemon.link_methods import LINK_METHODS
 
 pytestmark = pytest.mark.full
 

@@ -13,7 +13,7 @@ from coordinator.apps.users.file import ExportWriter
 from coordinator.client import ClusterClient, QueueFull, TaskFailed, TooManySchedules
 from coordinator.common.config.sections.tasks import PoolSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.tasks.client import TaskHandle
+from coordinator.fleet.tasks.client import TaskHandle
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until
 

@@ -19,9 +19,9 @@ import pytest
 from coordinator.common.config.sdk import PriceSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.features.quotas.model import LEDGER_KEY
-from coordinator.features.quotas.policy import DEFAULT_USD_PER_DAY
-from coordinator.features.tasks.notices import DEFAULTS
+from coordinator.fleet.quotas.model import LEDGER_KEY
+from coordinator.fleet.quotas.policy import DEFAULT_USD_PER_DAY
+from coordinator.fleet.tasks.notices import DEFAULTS
 from coordinator.local.dashboard import running_dashboard
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import clusterctl

@@ -178,8 +178,8 @@ def test_further_daemons_add_nothing_to_parse_or_to_pass_to_each_process(tmp_pat
     [
         ("worker_agent.handler.fork", {"grpc", "cryptography", "aiohttp"}),
         (
-            "worker_agent.main, worker_agent.foundation, worker_agent.tasks.executor.executor",
-            {"aiohttp", "worker_agent.agent", "worker_agent.tasks.owner", "worker_agent.cluster.shards"},
+            "worker_agent.main, worker_agent.daemon.foundation, worker_agent.tasks.executor.executor",
+            {"aiohttp", "worker_agent.daemon.agent", "worker_agent.tasks.owner", "worker_agent.cluster.shards"},
         ),
     ],
     ids=["the fork server", "the daemon until it starts that"],

@@ -37,10 +37,10 @@ from coordinator.local.daemons import Daemon
 from tests.support.fakes.leader import FakeMaster, FakeSession
 from tests.support.forking import ForkedDaemon
 from tests.support.waiting import WAIT_S
-from worker_agent.agent import WorkerAgent, create_agent
 from worker_agent.cluster.session.assignments import decode
 from worker_agent.cluster.session.interface import End
-from worker_agent.foundation import open_foundation
+from worker_agent.daemon.agent import WorkerAgent, create_agent
+from worker_agent.daemon.foundation import open_foundation
 
 PRIMARY = session_pb2.REPLICA_ROLE_PRIMARY
 JOINING = session_pb2.REPLICA_ROLE_JOINING

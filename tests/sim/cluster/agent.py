@@ -15,7 +15,6 @@ from coordinator.common.rpc.masters import Masters
 from coordinator.common.runtime.files import read_if_exists
 from tests.sim.cluster.transports import ForwardingLinks, PeerTransport
 from tests.support.fakes.dispatcher import IdleDispatcher
-from worker_agent.agent import HANDOFF_TIMEOUT_S
 from worker_agent.cluster.assembly import STORES_DIRECTORY
 from worker_agent.cluster.context import ASSIGNMENT_FILE
 from worker_agent.cluster.session.assignments import AssignmentTracker, decode
@@ -31,6 +30,7 @@ from worker_agent.cluster.storage.commit_loop import CommitLoop
 from worker_agent.cluster.telemetry.histograms import HistogramReporter
 from worker_agent.cluster.telemetry.recorded import RecordedMetrics
 from worker_agent.cluster.telemetry.reporter import MetricsReporter
+from worker_agent.daemon.agent import HANDOFF_TIMEOUT_S
 
 if TYPE_CHECKING:
     from tests.sim.cluster.worker import Worker

@@ -12,7 +12,7 @@ from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptReport, AttemptResult, AttemptWrite, DispatcherFrame, InstanceFrame
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
 from coordinator.common.model import errors
-from coordinator.features.tasks.model import TAKEN_MAX
+from coordinator.fleet.tasks.model import TAKEN_MAX
 from tests.sim.tasks.oracle import visible
 from tests.sim.tasks.processes import Pipe, Process
 from tests.sim.tasks.scripts import CATALOG, POOL, SIGNALS, Script

@@ -13,7 +13,7 @@ from coordinator.api.v1.state_pb2 import LogRange, ReadRequest
 from coordinator.api.v1.task_pb2 import JournalEntry, Task, TaskInfo
 from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.model.keys import GENERATION_KEY, TIMER_PREFIX
-from coordinator.features.tasks.model import FINAL_STATES, state_name
+from coordinator.fleet.tasks.model import FINAL_STATES, state_name
 from tests.sim.tasks.processes import Kernel
 from tests.sim.tasks.scripts import ERASED, USERS, Script, Scripts
 from tests.sim.tasks.shards import Rows

@@ -15,7 +15,7 @@ from coordinator.api.v1.task_pb2 import TaskOutput, TaskSubmission, TaskUpdate
 from coordinator.common.model.errors import CoordinatorError, TaskNotFound
 from coordinator.common.model.keys import key_hash
 from coordinator.common.runtime.grpc.errors import encode_error
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from tests.sim.tasks.processes import Pipe, Process
 from tests.sim.tasks.scripts import CATALOG
 from tests.sim.tasks.shards import Primary

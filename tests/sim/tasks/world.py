@@ -20,7 +20,7 @@ from coordinator.common.model import errors
 from coordinator.common.model.keys import HASH_SPACE, JOURNAL_PREFIX, SCHEDULE_STATUS_PREFIX, TIMER_PREFIX, key_hash
 from coordinator.common.rpc.errors import error_of_detail
 from coordinator.common.rpc.retry import may_retry
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from tests.sim.tasks.instance import Handler, Instance
 from tests.sim.tasks.oracle import Oracle
 from tests.sim.tasks.processes import START_MS, Kernel, Pipe, Process

@@ -5,7 +5,7 @@ import os
 import time
 from pathlib import Path
 
-from coordinator.features.tasks.balancing.algorithms import ALGORITHMS
+from coordinator.fleet.tasks.balancing.algorithms import ALGORITHMS
 from tests.support.handlers import own_worker
 from worker_agent import App
 

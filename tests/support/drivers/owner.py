@@ -20,8 +20,8 @@ from coordinator.common.model import HASH_SPACE, key_hash
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.errors import error_of_detail
-from coordinator.features.tasks import model
-from coordinator.features.tasks.waits import new_signal
+from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.waits import new_signal
 from tests.support.fakes.grants import KEYS, make_grants
 from tests.support.fakes.state import Rows
 from worker_agent.cluster.state.writes import encode_record

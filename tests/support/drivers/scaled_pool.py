@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from coordinator.common.config.sections.scaling import PoolScalingSettings
-from coordinator.features.scaling.autoscaling.deciding.autoscaler import Autoscaler
-from coordinator.features.scaling.autoscaling.deciding.inputs import Fleet, ScalingInputs
-from coordinator.features.scaling.autoscaling.measuring.obstacles import Surroundings
-from coordinator.features.scaling.autoscaling.model import Decision, PoolScale
+from coordinator.fleet.scaling.autoscaling.deciding.autoscaler import Autoscaler
+from coordinator.fleet.scaling.autoscaling.deciding.inputs import Fleet, ScalingInputs
+from coordinator.fleet.scaling.autoscaling.measuring.obstacles import Surroundings
+from coordinator.fleet.scaling.autoscaling.model import Decision, PoolScale
 
 START_MS = 1_700_000_000_000
 

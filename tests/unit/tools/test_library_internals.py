@@ -83,7 +83,7 @@ PATCHING_ASSIGNMENTS = {
 }
 """Where the names in PATCHED are assigned. Never add one."""
 OTHER_ASSIGNMENTS = {
-    "coordinator/features/tasks/router.py": {"view.__dict__"},
+    "coordinator/fleet/tasks/router.py": {"view.__dict__"},
     "worker_agent/handler/error_tracking.py": {"each.__traceback__"},
     "worker_agent/integrations/common/browsing/reading.py": {"tab.read_pdf"},
     "worker_agent/integrations/common/browsing/visit.py": {"tab.read_pdf"},

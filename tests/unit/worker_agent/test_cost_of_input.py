@@ -40,7 +40,7 @@ from coordinator.common.model.keys import check_user_id
 from coordinator.common.runtime.http.connection import HEAD_BYTES_MAX
 from coordinator.common.schedule.parser import schedule_error
 from coordinator.features.blobs.reference import split_reference
-from coordinator.features.tasks.waits import SIGNAL_BYTES_MAX, parse_value
+from coordinator.fleet.tasks.waits import SIGNAL_BYTES_MAX, parse_value
 from worker_agent.channels import mail_signature, mail_text, model
 from worker_agent.channels.formatting.parsing import BRACKETS_MAX, MARKDOWN_CHARS_MAX, MARKS_MAX
 from worker_agent.channels.mail_signature import claimed_sender

@@ -9,7 +9,7 @@ from coordinator.api.records import GetStatusResponse, Master, Node, NodeMetrics
 from coordinator.cli.wait import find_pending
 from coordinator.common.model.errors import NoLeader
 from coordinator.common.runtime.health import HEALTHY, Verdict
-from worker_agent.readiness import CHECK_INTERVAL_S_MIN, Readiness, has_caught_up
+from worker_agent.daemon.readiness import CHECK_INTERVAL_S_MIN, Readiness, has_caught_up
 
 
 @pytest.mark.parametrize(("in_sync", "expected"), [("bc", False), ("ba", True), ("bcd", True), ("x", True)])

@@ -5,7 +5,7 @@ import pytest
 from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.scope import Scope
-from coordinator.features.quotas.policy import QuotaRules, Rule, Subject
+from coordinator.fleet.quotas.policy import QuotaRules, Rule, Subject
 from worker_agent import App
 from worker_agent.channels.directory import directory_user
 from worker_agent.cluster.state.writes import check_write

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P2 as P2
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P3 as P3
-from coordinator.features.tasks.model import Priority
+from coordinator.fleet.tasks.model import Priority
 from tools.benchmarks.dispatch.simulation import Simulation
 from tools.benchmarks.result import OURS, Emit, Params
 

@@ -18,7 +18,7 @@ from coordinator.api.v1.dispatch_pb2 import DispatcherFrame, InstanceFrame
 from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.config.settings import SessionSettings
 from coordinator.common.model.clock import ManualClock
-from coordinator.features.tasks.model import DEFAULT_SLOTS, Priority
+from coordinator.fleet.tasks.model import DEFAULT_SLOTS, Priority
 from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry, Source
 from worker_agent.tasks.dispatcher.instances import AttachedInstance, Claim
 from worker_agent.tasks.dispatcher.machine import Dispatcher

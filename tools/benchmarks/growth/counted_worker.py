@@ -41,7 +41,7 @@ def _count_calls(method_path: str, counts: memoryview, index: int) -> None:
 
 def _run_worker() -> None:
     import worker_agent
-    from worker_agent.main import main
+    from worker_agent.daemon.main import main
 
     # Earlier commits have these modules in worker_agent/data.
     package = "cluster" if Path(worker_agent.__file__).with_name("cluster").is_dir() else "data"

@@ -8,7 +8,7 @@ import time
 
 from coordinator.api.records import TaskInfo
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.features.tasks.client import AsyncTaskHandle, TaskRequest
+from coordinator.fleet.tasks.client import AsyncTaskHandle, TaskRequest
 from tools.benchmarks.overload.load import DRAIN_S, Load, Trial, offer, sleep_until
 from tools.benchmarks.overload.report import Quantity, Report
 from tools.benchmarks.overload.servers import Server

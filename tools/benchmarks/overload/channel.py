@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 from http import HTTPStatus
 from uuid import uuid4
 
-from coordinator.features.tasks.client import AsyncTaskHandle
+from coordinator.fleet.tasks.client import AsyncTaskHandle
 from tools.benchmarks.overload.clients import HttpClient
 from tools.benchmarks.overload.load import Load, Trial, offer, sleep_until
 from tools.benchmarks.overload.report import Quantity, Report

@@ -7,7 +7,7 @@ import time
 from collections import Counter
 
 from coordinator.common.model.errors import CoordinatorError, TaskExpired, WouldMissDeadline
-from coordinator.features.tasks.client import AsyncTaskHandle
+from coordinator.fleet.tasks.client import AsyncTaskHandle
 from tools.benchmarks.overload.load import Load, Trial, offer, sleep_until
 from tools.benchmarks.overload.report import Quantity, Report
 from tools.benchmarks.overload.servers import Server

@@ -26,8 +26,8 @@ import psutil
 import uvloop
 
 from coordinator.api.v1.quota_pb2 import ApplyQuotaRequest, ReserveQuota, SettleQuota
-from coordinator.features.quotas.client import AsyncQuotasClient
-from coordinator.features.quotas.model import OPERATIONS_MAX
+from coordinator.fleet.quotas.client import AsyncQuotasClient
+from coordinator.fleet.quotas.model import OPERATIONS_MAX
 from tools.benchmarks.quota.ceiling import measure_ceiling
 from tools.benchmarks.quota.simulation import QuotaSimulation, Request
 from tools.benchmarks.result import OURS, Emit, Params

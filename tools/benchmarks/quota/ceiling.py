@@ -22,13 +22,13 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.usage import Usage
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import daemon_credentials
-from coordinator.features.quotas.router import LedgerRouter
-from coordinator.features.quotas.usage import add_model_call
+from coordinator.fleet.quotas.router import LedgerRouter
+from coordinator.fleet.quotas.usage import add_model_call
 from coordinator.local.local_cluster import LocalCluster
 from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.tasks.systems import Testbed
 from worker_agent.common.link.client import Links
-from worker_agent.link_methods import LINK_METHODS
+from worker_agent.daemon.link_methods import LINK_METHODS
 
 COPIES = 3
 INSTANCES = 100

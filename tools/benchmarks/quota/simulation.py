@@ -20,9 +20,9 @@ from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.quota_pb2 import QuotaDecision, QuotaOperation, ReserveQuota, SettleQuota
 from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model.clock import ManualClock
-from coordinator.features.quotas.model import TTL_S_MAX
-from coordinator.features.quotas.policy import QuotaRules, Rule, Subject
-from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY, NEVER_MS
+from coordinator.fleet.quotas.model import TTL_S_MAX
+from coordinator.fleet.quotas.policy import QuotaRules, Rule, Subject
+from coordinator.fleet.tasks.model import CLASSES, DEFAULT_PRIORITY, NEVER_MS
 from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
 from worker_agent.tasks.dispatcher.instances import Claim
 from worker_agent.tasks.dispatcher.machine import Dispatcher

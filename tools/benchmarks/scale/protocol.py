@@ -30,7 +30,7 @@ from coordinator.local.local_cluster import LocalCluster
 from worker_agent.cluster.session import interface
 from worker_agent.cluster.session.machine import WorkerSession
 from worker_agent.cluster.session.stream import MasterStream
-from worker_agent.monitoring import STATS_INTERVAL_S
+from worker_agent.daemon.monitoring import STATS_INTERVAL_S
 
 SESSION = SessionSettings(heartbeat_s=2.0, suspect_s=6.0, session_lease_s=20.0)
 ZONES = 10

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.options import DAY_S
-from coordinator.features.scaling.autoscaling.simulation.trace import read_trace
+from coordinator.fleet.scaling.autoscaling.simulation.trace import read_trace
 from tools.benchmarks.result import OURS, Emit
 from tools.benchmarks.scaling import forecast, limited_pool, policies, reaction, rise, summary
 from tools.benchmarks.scaling.leader_cost import measure_leader_cost

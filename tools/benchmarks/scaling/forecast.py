@@ -14,8 +14,8 @@ from importlib import import_module
 
 import numpy as np
 
-from coordinator.features.scaling.autoscaling.forecast.forecaster import NAIVE, Forecaster, relative_error
-from coordinator.features.scaling.autoscaling.forecast.series import Floats, Series, fill_gaps
+from coordinator.fleet.scaling.autoscaling.forecast.forecaster import NAIVE, Forecaster, relative_error
+from coordinator.fleet.scaling.autoscaling.forecast.series import Floats, Series, fill_gaps
 from tools.benchmarks.result import OURS, Result
 from tools.dev.environment import InstallError, cache_directory
 from tools.dev.models import add_packages

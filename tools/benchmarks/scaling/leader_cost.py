@@ -29,10 +29,10 @@ from coordinator.common.model import Node, NodeState
 from coordinator.common.model.clock import ManualClock
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master
-from coordinator.features.monitoring.history import History
-from coordinator.features.monitoring.monitor import Monitor
-from coordinator.features.monitoring.server import render_exposition
-from coordinator.features.tasks import catalog
+from coordinator.fleet.monitoring.history import History
+from coordinator.fleet.monitoring.monitor import Monitor
+from coordinator.fleet.monitoring.server import render_exposition
+from coordinator.fleet.tasks import catalog
 
 POOLS = 10
 SHARD_WORKERS = 10

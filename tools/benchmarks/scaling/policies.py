@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from coordinator.common.config.sections.scaling import PoolScalingSettings
-from coordinator.features.scaling.autoscaling.simulation.forecasts import simulate_forecasts
-from coordinator.features.scaling.autoscaling.simulation.model import DEFAULT_TASKS_EACH, Workload, simulate_policy
-from coordinator.features.scaling.autoscaling.simulation.policies import POLICIES, HpaPolicy, make_policy
-from coordinator.features.scaling.autoscaling.simulation.score import PolicyScore
-from coordinator.features.scaling.autoscaling.simulation.trace import Trace
+from coordinator.fleet.scaling.autoscaling.simulation.forecasts import simulate_forecasts
+from coordinator.fleet.scaling.autoscaling.simulation.model import DEFAULT_TASKS_EACH, Workload, simulate_policy
+from coordinator.fleet.scaling.autoscaling.simulation.policies import POLICIES, HpaPolicy, make_policy
+from coordinator.fleet.scaling.autoscaling.simulation.score import PolicyScore
+from coordinator.fleet.scaling.autoscaling.simulation.trace import Trace
 from tools.benchmarks.result import OURS, Emit, Params
 
 PEAK_INSTANCES = 70

@@ -6,7 +6,7 @@ import time
 
 import psutil
 
-from coordinator.features.tasks.balancing.algorithms import ALGORITHMS
+from coordinator.fleet.tasks.balancing.algorithms import ALGORITHMS
 from tools.benchmarks.tasks.sink import SLOTS_VARIABLE, record, record_async
 from worker_agent import App
 

@@ -32,9 +32,9 @@ import uvloop
 
 from coordinator.api.v1.dispatch_pb2 import InstanceStatus
 from coordinator.common.config.sections.tasks import PoolSettings
-from coordinator.features.tasks.balancing.algorithms import ALGORITHMS
-from coordinator.features.tasks.balancing.pool import PoolBalancer, RouteRequest
-from coordinator.features.tasks.model import CLASSES
+from coordinator.fleet.tasks.balancing.algorithms import ALGORITHMS
+from coordinator.fleet.tasks.balancing.pool import PoolBalancer, RouteRequest
+from coordinator.fleet.tasks.model import CLASSES
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 from tools.benchmarks.tasks.app import SLOWDOWN
 from tools.benchmarks.tasks.peers import PEERS, PROCESSES

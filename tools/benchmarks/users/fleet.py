@@ -15,7 +15,7 @@ import psutil
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.features.tasks.client import TaskRequest
+from coordinator.fleet.tasks.client import TaskRequest
 from coordinator.local.local_cluster import LocalCluster
 from tools.benchmarks.turn.systems import TurnError
 from tools.benchmarks.users.app import THREAD

@@ -15,7 +15,7 @@ from coordinator.common.metrics.registry import METRICS
 from coordinator.common.model.scope import Scope
 from coordinator.common.rpc.connection import Namespace
 from coordinator.server.main import main as master
-from worker_agent.main import main as worker
+from worker_agent.daemon.main import main as worker
 from worker_agent.tasks.gateway.openapi import Json, openapi_document
 
 PROGRAMS: dict[str, click.Command] = {"clusterctl": cli, "worker-agent": worker, "coordinator": master}

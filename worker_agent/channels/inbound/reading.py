@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from coordinator.features.tasks.payloads import to_plain
+from coordinator.fleet.tasks.payloads import to_plain
 from worker_agent.channels.model import Incoming
 
 _SURROGATE = re.compile(r"[\ud800-\udfff]")

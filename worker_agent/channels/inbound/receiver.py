@@ -17,7 +17,7 @@ from coordinator.apps.threads.controls import (
     may_be_control,
 )
 from coordinator.common.model.errors import Refused, TaskFinished, TaskNotFound
-from coordinator.features.tasks.waits import new_answer
+from coordinator.fleet.tasks.waits import new_answer
 from worker_agent.channels import model
 from worker_agent.channels.common import RECEIVED_KEPT, received_key
 from worker_agent.channels.inbound import (

@@ -48,8 +48,8 @@ from coordinator.common.model import Clock, Monotonic
 from coordinator.common.model.clock import NO_LEASE
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.threads import in_thread
-from coordinator.features.tasks.client import AsyncTasksClient
-from coordinator.features.tasks.router import TaskRouter
+from coordinator.fleet.tasks.client import AsyncTasksClient
+from coordinator.fleet.tasks.router import TaskRouter
 from worker_agent.cluster.cron.command import (
     build_arguments,
     build_environment,

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from coordinator.common.runtime.stopping import is_stopping
 from coordinator.common.runtime.threads import in_thread
-from coordinator.features.scaling.provisioning.provisioners.local import is_alive, running_instances
+from coordinator.fleet.scaling.provisioning.provisioners.local import is_alive, running_instances
 
 if sys.platform != "win32":  # There, a machine has one worker.
     import fcntl

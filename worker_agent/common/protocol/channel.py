@@ -22,7 +22,7 @@ from typing import Any, get_args
 import msgspec
 
 from coordinator.common.model import errors
-from coordinator.features.tasks.model import ERROR_CHARS_MAX
+from coordinator.fleet.tasks.model import ERROR_CHARS_MAX
 from worker_agent.common.link.frames import FrameProtocol
 from worker_agent.common.protocol.requests import R, Request, Response
 

@@ -10,7 +10,7 @@ import msgspec
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.usage import Usage
-from coordinator.features.tasks.differences import Difference
+from coordinator.fleet.tasks.differences import Difference
 from worker_agent.common.protocol.requests import Changes, Invocation, Request
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.common.protocol.webhooks import AdmittedCall, Reply, Routed

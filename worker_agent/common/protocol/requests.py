@@ -13,8 +13,8 @@ from typing import Any, Generic, Literal, NamedTuple, NewType, Protocol, TypeAli
 import msgspec
 
 from coordinator.common.model.usage import Usage
-from coordinator.features.tasks.model import Priority
-from coordinator.features.tasks.model_calls import ModelCall
+from coordinator.fleet.tasks.model import Priority
+from coordinator.fleet.tasks.model_calls import ModelCall
 from worker_agent.common.protocol.settings import CacheTuning
 
 R = TypeVar("R")

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from coordinator.features.tasks.differences import Difference
+from coordinator.fleet.tasks.differences import Difference
 from worker_agent.errors import NonDeterministic
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.replay.operations.model_calls import ADVICE_FOR_DOUBT

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from coordinator.features.tasks.payloads import to_plain
+from coordinator.fleet.tasks.payloads import to_plain
 
 
 def plain_input(input: Any) -> Any:

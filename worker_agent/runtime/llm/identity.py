@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, NoReturn
 
-from coordinator.features.tasks.model_calls import REPLY_STEP
+from coordinator.fleet.tasks.model_calls import REPLY_STEP
 from worker_agent.runtime.replay.entries.identity import CallIdentity, ModelRequest, digest, fingerprint
 from worker_agent.runtime.replay.operations.model_calls import FORMAT_INPUT
 from worker_agent.runtime.replay.state.actions import STREAM_INPUT

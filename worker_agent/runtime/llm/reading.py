@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from coordinator.common.model.usage import Usage
-from coordinator.features.quotas.usage import NAME_CHARS_MAX
+from coordinator.fleet.quotas.usage import NAME_CHARS_MAX
 from worker_agent.common.conversation.budget import TOKEN_BYTES
 from worker_agent.runtime.llm.messages import Reply, estimate_tokens
 from worker_agent.runtime.metering.call import ModelRequest, ModelResponse

@@ -14,7 +14,7 @@ from typing import Any
 
 from cachetools import LRUCache
 
-from coordinator.features.tasks.entry_details import compact_json
+from coordinator.fleet.tasks.entry_details import compact_json
 from worker_agent.common.protocol.settings import SdkSettings
 
 ENTRIES_MAX = 10_000

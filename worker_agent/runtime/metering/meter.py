@@ -22,9 +22,9 @@ from typing import Any
 
 from coordinator.common.model.errors import TaskCancelled
 from coordinator.common.model.usage import Usage
-from coordinator.features.quotas.usage import check_model
-from coordinator.features.tasks.model import ERROR_CHARS_MAX
-from coordinator.features.tasks.model_calls import ModelCall
+from coordinator.fleet.quotas.usage import check_model
+from coordinator.fleet.tasks.model import ERROR_CHARS_MAX
+from coordinator.fleet.tasks.model_calls import ModelCall
 from worker_agent.common.protocol.requests import (
     Append,
     JournalEntry,

@@ -12,7 +12,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from coordinator.features.tasks.model_calls import ModelCall, ModelMessage
+from coordinator.fleet.tasks.model_calls import ModelCall, ModelMessage
 from worker_agent.runtime.metering.call import ModelRequest
 from worker_agent.runtime.metering.message_text import message_text
 from worker_agent.runtime.metering.thread_ranges import ThreadParts

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.usage import Usage
 from coordinator.common.runtime.shielding import shield
-from coordinator.features.quotas.usage import usage_of_total
+from coordinator.fleet.quotas.usage import usage_of_total
 from worker_agent.common.protocol.requests import ReserveOutcome, ReserveTokens, Runtime, SettleTokens
 from worker_agent.errors import Throttled
 from worker_agent.runtime.replay.calls import Replay

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from coordinator.features.tasks.model_calls import ModelMessage
+from coordinator.fleet.tasks.model_calls import ModelMessage
 from worker_agent.common.conversation.history import Turn
 from worker_agent.runtime.metering.message_text import content_parts, part_text, tool_call_of
 

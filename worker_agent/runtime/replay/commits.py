@@ -16,7 +16,7 @@ import asyncio
 import itertools
 from collections.abc import Callable
 
-from coordinator.features.tasks.entry_details import compact_json
+from coordinator.fleet.tasks.entry_details import compact_json
 from worker_agent.common.protocol.requests import Changes, Runtime
 from worker_agent.errors import NonDeterministic
 from worker_agent.runtime.invoke import current_caller, to_end

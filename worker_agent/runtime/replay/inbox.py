@@ -23,7 +23,7 @@ from typing import Any, NamedTuple, NotRequired, Protocol, TypedDict
 
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 from coordinator.features.blobs.transfer import load_value
-from coordinator.features.tasks.model import TAKEN_MAX
+from coordinator.fleet.tasks.model import TAKEN_MAX
 from worker_agent.common.protocol.requests import Invocation, Runtime, StopForMessage, TakePending
 from worker_agent.runtime.invoke import ignore_outcome, invoke
 from worker_agent.runtime.replay.calls import Replay

@@ -12,7 +12,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import NamedTuple
 
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.tasks.waits import WAITS_MAX, admits
+from coordinator.fleet.tasks.waits import WAITS_MAX, admits
 from worker_agent.common.protocol.requests import Activity, Signal, Wait, Wakeup
 from worker_agent.runtime.replay.work import Work
 

@@ -9,7 +9,7 @@ import asyncio
 import json
 from typing import Any
 
-from coordinator.features.tasks.entry_details import Role
+from coordinator.fleet.tasks.entry_details import Role
 from worker_agent.runtime.invoke import ignore_outcome
 from worker_agent.runtime.replay.entries.records import CallRecord
 from worker_agent.runtime.replay.fatal import RequiredRequests

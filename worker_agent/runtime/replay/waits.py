@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from contextvars import Context
 from typing import Any
 
-from coordinator.features.tasks.waits import SIGNALS_MAX
+from coordinator.fleet.tasks.waits import SIGNALS_MAX
 from worker_agent.common.protocol.requests import DropSignals, Result, Runtime, Signal, Wait, Wakeup
 from worker_agent.errors import Released, Suspended
 from worker_agent.runtime.replay.branches import Branches

@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Protocol
 
-from coordinator.features.tasks.entry_details import Role
+from coordinator.fleet.tasks.entry_details import Role
 
 
 @dataclass(eq=False, slots=True, kw_only=True)

@@ -12,7 +12,7 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic_core import PydanticCustomError, core_schema
 
-from coordinator.features.tasks.payloads import to_plain
+from coordinator.fleet.tasks.payloads import to_plain
 
 CLASS_KINDS = ("model", "dataclass", "typed-dict")
 _WRITTEN_AS = {

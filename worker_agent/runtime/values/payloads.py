@@ -17,9 +17,9 @@ from pydantic_core import CoreConfig, SchemaValidator
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX, check_value_size
-from coordinator.features.tasks.losses import report_losses
-from coordinator.features.tasks.payloads import arguments_to_json, is_pydantic_2_12, to_json, to_plain
-from coordinator.features.tasks.unset_fields import find_unset, is_model
+from coordinator.fleet.tasks.losses import report_losses
+from coordinator.fleet.tasks.payloads import arguments_to_json, is_pydantic_2_12, to_json, to_plain
+from coordinator.fleet.tasks.unset_fields import find_unset, is_model
 from worker_agent.runtime.values import shapes
 from worker_agent.runtime.values.ambiguity import CLASS_KINDS, check_renames, field_paths, find_ambiguity, nodes
 from worker_agent.runtime.values.sameness import is_equal, is_identical

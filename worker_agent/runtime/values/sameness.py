@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 
 from pydantic import BaseModel
 
-from coordinator.features.tasks.losses import named_zone, private_data
+from coordinator.fleet.tasks.losses import named_zone, private_data
 from worker_agent.runtime.values.stored_classes import SCALARS
 
 

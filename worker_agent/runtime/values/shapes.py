@@ -30,9 +30,9 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from coordinator.features.tasks.losses import report_losses
-from coordinator.features.tasks.payloads import from_numpy, to_json
-from coordinator.features.tasks.unset_fields import mark_unset
+from coordinator.fleet.tasks.losses import report_losses
+from coordinator.fleet.tasks.payloads import from_numpy, to_json
+from coordinator.fleet.tasks.unset_fields import mark_unset
 from worker_agent.runtime.values import stored_classes
 from worker_agent.runtime.values.standard_types import BY_CLASS, BY_TAG, AttributeDict, StandardType
 from worker_agent.runtime.values.stored_classes import FAMILIES, ModelShape

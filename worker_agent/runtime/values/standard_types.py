@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from coordinator.features.tasks.losses import named_zone
+from coordinator.fleet.tasks.losses import named_zone
 
 
 class StandardType(NamedTuple):

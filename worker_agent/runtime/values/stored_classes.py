@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from pydantic import AnyUrl, BaseModel
 
-from coordinator.features.tasks.losses import excluded_values, private_data
+from coordinator.fleet.tasks.losses import excluded_values, private_data
 
 SCALARS = frozenset({str, int, float, bool, type(None)})
 

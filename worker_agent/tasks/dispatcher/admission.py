@@ -17,7 +17,7 @@ from msgspec import Struct
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P4 as P4
 from coordinator.common.model.errors import TooBusy
-from coordinator.features.tasks.model import BUSY_MESSAGE, RETRY_AFTER_S_MAX, RETRY_AFTER_S_MIN, Priority
+from coordinator.fleet.tasks.model import BUSY_MESSAGE, RETRY_AFTER_S_MAX, RETRY_AFTER_S_MIN, Priority
 from worker_agent.tasks.dispatcher.context import PoolContext
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.dispatcher.limits import SlotLimits

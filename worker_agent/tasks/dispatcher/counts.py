@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeVar
 
 from msgspec import Struct
 
-from coordinator.features.tasks.model import CLASSES, Priority
+from coordinator.fleet.tasks.model import CLASSES, Priority
 from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
 
 Key = TypeVar("Key", bound=Hashable)

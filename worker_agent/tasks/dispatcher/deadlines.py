@@ -28,7 +28,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from coordinator.api.v1 import task_pb2
-from coordinator.features.tasks.model import Priority
+from coordinator.fleet.tasks.model import Priority
 from worker_agent.tasks.dispatcher.counts import add_count
 from worker_agent.tasks.dispatcher.entries import QueueEntry, RunTiming
 

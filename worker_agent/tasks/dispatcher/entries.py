@@ -13,7 +13,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.features.tasks.model import CLASSES, DEFAULT_STAGE_BUFFER, Priority
+from coordinator.fleet.tasks.model import CLASSES, DEFAULT_STAGE_BUFFER, Priority
 
 
 class Phase(enum.IntEnum):

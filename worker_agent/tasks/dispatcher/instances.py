@@ -24,7 +24,7 @@ from coordinator.api.v1.dispatch_pb2 import (
     PoolLoad,
 )
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.features.tasks.model import BATCH_BYTES
+from coordinator.fleet.tasks.model import BATCH_BYTES
 from worker_agent.tasks.dispatcher.credit import Credit, Credits
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 

@@ -14,7 +14,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptResult
 from coordinator.api.v1.task_pb2 import ClassStats, Task
 from coordinator.common.metrics.registry import RATE_WINDOW_S
 from coordinator.common.metrics.samples import ActiveUsers, EventWindow
-from coordinator.features.tasks.model import CLASSES, RETRIED_OUTCOMES, Priority
+from coordinator.fleet.tasks.model import CLASSES, RETRIED_OUTCOMES, Priority
 from worker_agent.tasks.dispatcher.context import Observer
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.dispatcher.instances import Claim

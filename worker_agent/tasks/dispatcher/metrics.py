@@ -16,7 +16,7 @@ from prometheus_client.registry import Collector
 from coordinator.api.v1.task_pb2 import PoolStats
 from coordinator.common.metrics.buckets import Observations, bucket_of
 from coordinator.common.metrics.slices import SLA
-from coordinator.features.tasks.model import CLASSES, state_name
+from coordinator.fleet.tasks.model import CLASSES, state_name
 from worker_agent.cluster.telemetry.health import PREFIX
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import Task, TaskAttempt
-from coordinator.features.tasks.differences import describe
+from coordinator.fleet.tasks.differences import describe
 from worker_agent.common.model_errors import find_fault
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 

@@ -17,7 +17,7 @@ from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, PoolLoad, PoolOffer
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.config.sections.tasks import PoolSettings
-from coordinator.features.tasks.model import RETRIED_OUTCOMES, Priority
+from coordinator.fleet.tasks.model import RETRIED_OUTCOMES, Priority
 from worker_agent.tasks.dispatcher import demand, usage
 from worker_agent.tasks.dispatcher.admission import AdmissionControl
 from worker_agent.tasks.dispatcher.context import PoolContext

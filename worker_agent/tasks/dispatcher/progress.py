@@ -1,7 +1,7 @@
 """Measure how long attempts go without progress: the running ones, and past ones that succeeded or suspended. Pure.
 
 Invariant: time in a wait never counts. The leader compares the two measures; see
-coordinator/features/monitoring/hangs.py.
+coordinator/fleet/monitoring/hangs.py.
 """
 
 from __future__ import annotations

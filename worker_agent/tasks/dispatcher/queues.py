@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from msgspec import Struct
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
-from coordinator.features.tasks.model import CLASSES, Priority
+from coordinator.fleet.tasks.model import CLASSES, Priority
 from worker_agent.tasks.dispatcher.entries import LaneKey, QueueEntry
 
 AGEING_CLAIMS = 9

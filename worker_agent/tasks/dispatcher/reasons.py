@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
-from coordinator.features.tasks.model import NO_INSTANCE_ADVICE
+from coordinator.fleet.tasks.model import NO_INSTANCE_ADVICE
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.dispatcher.pool import Pool
 from worker_agent.tasks.dispatcher.routing import unfit_reason

@@ -15,7 +15,7 @@ from coordinator.api.v1.metrics_pb2 import PoolSamples
 from coordinator.api.v1.task_pb2 import ClassStats, PoolStats
 from coordinator.common.metrics.registry import Subject
 from coordinator.common.metrics.samples import Sample
-from coordinator.features.tasks.model import CLASSES, Priority
+from coordinator.fleet.tasks.model import CLASSES, Priority
 from worker_agent.tasks.dispatcher.counts import DELAYED, FAILING, FULL, UNADMITTED
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.instances import VERSION_CHARS_MAX, Claim

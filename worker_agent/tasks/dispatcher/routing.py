@@ -14,8 +14,8 @@ from msgspec import Struct
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.dispatch_pb2 import InstanceStatus, PoolOffer
 from coordinator.common.config.sections.tasks import PoolSettings
-from coordinator.features.tasks.balancing.pool import PoolBalancer, RouteRequest
-from coordinator.features.tasks.model import CLASSES, DEFAULT_PRIORITY
+from coordinator.fleet.tasks.balancing.pool import PoolBalancer, RouteRequest
+from coordinator.fleet.tasks.model import CLASSES, DEFAULT_PRIORITY
 from worker_agent.tasks.dispatcher.context import PoolContext
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.dispatcher.groups import OfferGroup, Tally

@@ -15,7 +15,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptResult, InstanceStatus
 from coordinator.api.v1.metrics_pb2 import HandlerResults
 from coordinator.common.metrics.samples import EventWindow, Sample
 from coordinator.common.model import errors
-from coordinator.features.tasks.model import CLASSES, SUMMARY_TASK_PREFIX
+from coordinator.fleet.tasks.model import CLASSES, SUMMARY_TASK_PREFIX
 from worker_agent.common.model_errors import find_fault
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.dispatcher.instances import Claim

@@ -1,7 +1,7 @@
 """The limits that all dispatchers share, and how much of them one or several dispatchers use. Pure.
 
 Invariant: every value is a sum. The leader adds them up by name, without knowing what they mean; see
-coordinator/features/tasks/usage.py. Only this module knows the names.
+coordinator/fleet/tasks/usage.py. Only this module knows the names.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 
 from coordinator.common.config.settings import WorkerSettings
-from coordinator.features.tasks.model import DEFAULT_SLOTS
+from coordinator.fleet.tasks.model import DEFAULT_SLOTS
 from worker_agent.common.protocol.commands import PoolNeeds
 from worker_agent.tasks.executor.permits import Permits
 

@@ -9,7 +9,7 @@ import logging
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, TaskAssignment
-from coordinator.features.tasks.history import FAILED_OUTCOMES
+from coordinator.fleet.tasks.history import FAILED_OUTCOMES
 
 QUIET_S = 60.0
 """The minimum time between two log messages about failures with the same task name and cause."""

@@ -16,7 +16,7 @@ from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, CoordinatorError, DefiniteError, Unreachable
 from coordinator.common.runtime.backoff import Backoff
-from coordinator.features.tasks.ownership import changed_pools, own_part, restoration
+from coordinator.fleet.tasks.ownership import changed_pools, own_part, restoration
 from worker_agent.tasks.executor.capacity import Capacity
 from worker_agent.tasks.executor.health import AppChecks
 from worker_agent.tasks.executor.processes.process import LoadedApp

@@ -9,7 +9,7 @@ from collections import deque
 
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.api.v1.thread_pb2 import TurnUsage
-from coordinator.features.tasks.model_calls import ModelCall
+from coordinator.fleet.tasks.model_calls import ModelCall
 
 ENTRIES_MAX = 100
 """How many of a resident's latest model calls are copied to a turn's journal. The turn's usage counts all calls."""

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice, TaskAssignment
 from coordinator.api.v1.task_pb2 import TaskSignal, WakeCondition
 from coordinator.common.model import Clock
-from coordinator.features.tasks.waits import admits
+from coordinator.fleet.tasks.waits import admits
 from worker_agent.common.protocol.requests import Signal, Wait, Wakeup
 
 IN_MEMORY_S = 5.0

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from pydantic import ValidationError
 
 from coordinator.common.model.errors import PayloadTooLarge
-from coordinator.features.tasks.payloads import WIDE_TEXT_CHARS_MAX
+from coordinator.fleet.tasks.payloads import WIDE_TEXT_CHARS_MAX
 
 VALUES_MAX = 200_000
 _TOO_MUCH_TEXT = f"the request has over {WIDE_TEXT_CHARS_MAX} bytes of text that is not all ASCII; send it as a file"

@@ -28,9 +28,9 @@ from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.shielding import shield
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import load_value, store_value
-from coordinator.features.tasks.model import chat_error
-from coordinator.features.tasks.notices import OVER_BUDGET, QUOTA_TOO_SMALL
-from coordinator.features.tasks.router import TaskRouter, task_result
+from coordinator.fleet.tasks.model import chat_error
+from coordinator.fleet.tasks.notices import OVER_BUDGET, QUOTA_TOO_SMALL
+from coordinator.fleet.tasks.router import TaskRouter, task_result
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.blobs import read_limited
 from worker_agent.tasks.gateway.chat import replies

@@ -18,7 +18,7 @@ from coordinator.api.v1.connection_pb2 import AuthorizationResponse
 from coordinator.apps.connections import model
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, Refused, TaskNotFound
 from coordinator.common.runtime.http.listener import admit_caller
-from coordinator.features.tasks.router import TaskRouter
+from coordinator.fleet.tasks.router import TaskRouter
 from worker_agent.tasks.gateway.routes import TaskRoutes
 from worker_agent.tasks.gateway.webhooks import REPEAT_LOG_S
 

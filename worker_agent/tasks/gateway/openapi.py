@@ -12,7 +12,7 @@ from coordinator import __version__
 from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.apps.schedules.model import Schedule
 from coordinator.common.model.scope import Scope
-from coordinator.features.tasks.model import find_definition, submittable_names
+from coordinator.fleet.tasks.model import find_definition, submittable_names
 from worker_agent.tasks.gateway import schema
 from worker_agent.tasks.gateway.chat import replies
 from worker_agent.tasks.gateway.chat.request import ChatRequest

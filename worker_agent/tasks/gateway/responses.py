@@ -12,7 +12,7 @@ from grpc import StatusCode
 from coordinator.api.v1.task_pb2 import TaskOutput
 from coordinator.common.model.errors import CoordinatorError, PayloadTooLarge, QuotaExceeded, TooBusy
 from coordinator.common.runtime.grpc.errors import error_status, log_internal_error
-from coordinator.features.tasks.edge.model import BUSY_HEADER
+from coordinator.fleet.tasks.edge.model import BUSY_HEADER
 from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.tasks.gateway import schema
 

@@ -36,10 +36,10 @@ from coordinator.features.auth.tokens.model import Token, check_may_sign
 from coordinator.features.auth.tokens.user_tokens import mint_user_token
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.blobs.reference import parse_reference
-from coordinator.features.tasks.history import LogLine, Step
-from coordinator.features.tasks.model import parse_on_busy, parse_priority
-from coordinator.features.tasks.router import TaskRouter, describe_silent
-from coordinator.features.tasks.waits import SIGNAL_BYTES_MAX, new_signal, parse_value
+from coordinator.fleet.tasks.history import LogLine, Step
+from coordinator.fleet.tasks.model import parse_on_busy, parse_priority
+from coordinator.fleet.tasks.router import TaskRouter, describe_silent
+from coordinator.fleet.tasks.waits import SIGNAL_BYTES_MAX, new_signal, parse_value
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.openapi import openapi_document
 from worker_agent.tasks.gateway.responses import describe_error, encode_event, encode_output, json_response

@@ -16,7 +16,7 @@ from coordinator.apps.schedules.model import make_timing
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 from coordinator.features.auth.tokens.model import Token
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
-from coordinator.features.tasks.model import parse_priority
+from coordinator.fleet.tasks.model import parse_priority
 from worker_agent.tasks.gateway import schema
 from worker_agent.tasks.gateway.blobs import read_limited
 from worker_agent.tasks.gateway.responses import json_response

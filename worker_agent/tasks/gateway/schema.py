@@ -14,8 +14,8 @@ from coordinator.apps.threads.model import ATTACHMENTS_MAX, View
 from coordinator.apps.threads.search import MATCHES_DEFAULT, MATCHES_MAX
 from coordinator.features.auth.tokens.user_tokens import DEFAULT_USER_TTL_S, USER_TTL_S_MAX
 from coordinator.features.blobs.reference import Reference, parse_reference
-from coordinator.features.tasks import model
-from coordinator.features.tasks.history import LogLine, Step, Unloaded, decode_value
+from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.history import LogLine, Step, Unloaded, decode_value
 
 WAIT_S_MAX = 45
 """The longest `wait_s` that a request may ask for.

@@ -24,7 +24,7 @@ from coordinator.common.tls import audit
 from coordinator.common.tls.credentials import Credentials
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
-from coordinator.features.tasks.edge.model import ANONYMOUS_HEADER, INSTANCE_HEADER
+from coordinator.fleet.tasks.edge.model import ANONYMOUS_HEADER, INSTANCE_HEADER
 from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.tasks.executor.executor import Executor
 from worker_agent.tasks.gateway.calls.sockets import CallSockets

@@ -21,9 +21,9 @@ from coordinator.apps.threads.calls import File, ThreadCalls
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.features.auth.tokens.model import Token
 from coordinator.features.blobs.reference import parse_reference
-from coordinator.features.tasks.history import decode_value
-from coordinator.features.tasks.model import parse_on_busy
-from coordinator.features.tasks.waits import SIGNAL_BYTES_MAX, parse_value
+from coordinator.fleet.tasks.history import decode_value
+from coordinator.fleet.tasks.model import parse_on_busy
+from coordinator.fleet.tasks.waits import SIGNAL_BYTES_MAX, parse_value
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.blobs import read_limited
 from worker_agent.tasks.gateway.bodies import first_error

@@ -18,7 +18,7 @@ from aiohttp.typedefs import Handler
 
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.tasks.edge.model import SILENCE_S_MAX, WATCHED_HEADER
+from coordinator.fleet.tasks.edge.model import SILENCE_S_MAX, WATCHED_HEADER
 
 HEARTBEAT_S = 1.0
 CLOCK_ERROR_MS_MAX = 1_000

@@ -33,8 +33,8 @@ from coordinator.common.runtime.shielding import shield
 from coordinator.common.tls import audit
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import load_value, store_value
-from coordinator.features.tasks.model import parse_priority
-from coordinator.features.tasks.router import TaskRouter
+from coordinator.fleet.tasks.model import parse_priority
+from coordinator.fleet.tasks.router import TaskRouter
 from worker_agent.common.protocol.channel import ChannelClosed
 from worker_agent.common.protocol.commands import AdmitCall, AnswerWebhook, RawRequest, RouteWebhook, VerifyWebhook
 from worker_agent.common.protocol.requests import R, Request

@@ -15,8 +15,8 @@ from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, PayloadTooLarge, UnknownTask
 from coordinator.common.model.keys import SYSTEM_USER, check_user_id, reserved_user
 from coordinator.common.model.options import DAY_S
-from coordinator.features.tasks import model
-from coordinator.features.tasks.ownership import require_cross_user_caller, stages_of
+from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.ownership import require_cross_user_caller, stages_of
 
 DURATION_S_MAX = 366 * DAY_S
 METADATA_BYTES_MAX = 32 << 10

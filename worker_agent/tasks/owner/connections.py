@@ -15,7 +15,7 @@ from coordinator.apps.connections.model import ROW_BYTES_MAX, STATE_TTL_S, check
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, RefusalReason, Refused, VersionConflict
 from coordinator.common.model.keys import check_user_id
-from coordinator.features.tasks.model import FINAL_STATES
+from coordinator.fleet.tasks.model import FINAL_STATES
 from worker_agent.common.conversation.codes import new_code
 from worker_agent.tasks.owner.secrets import RESERVED, Secrets
 from worker_agent.tasks.owner.store.tenant import Tenant

@@ -13,7 +13,7 @@ from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import CorruptData
 from coordinator.features.auth.keys.grants import Grants
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.cluster.state.limits import Refusals
 from worker_agent.cluster.state.writes import Overlay
 from worker_agent.tasks.dispatcher.machine import Dispatcher

@@ -26,8 +26,8 @@ from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.ticks import next_tick
 from coordinator.features.auth.keys.grants import Grants
-from coordinator.features.quotas.policy_cache import PolicyCache
-from coordinator.features.tasks.catalog_cache import CatalogCache
+from coordinator.fleet.quotas.policy_cache import PolicyCache
+from coordinator.fleet.tasks.catalog_cache import CatalogCache
 from worker_agent.cluster.session.cluster_clock import ClusterClock
 from worker_agent.cluster.state.core import StateCore
 from worker_agent.cluster.state.embedded import locate_primary

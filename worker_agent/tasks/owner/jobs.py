@@ -21,7 +21,7 @@ from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.common.runtime.loop_budget import BUDGET_S, LoopBudget
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.cluster.state.walks import WalkThrottle
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.owner import cycles, retention

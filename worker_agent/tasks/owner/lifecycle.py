@@ -17,8 +17,8 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.runtime.backoff import backoff_s
-from coordinator.features.tasks import differences
-from coordinator.features.tasks.model import (
+from coordinator.fleet.tasks import differences
+from coordinator.fleet.tasks.model import (
     CLASSES,
     ERROR_CHARS_MAX,
     NEVER_MS,
@@ -26,7 +26,7 @@ from coordinator.features.tasks.model import (
     RETRIED_OUTCOMES,
     state_name,
 )
-from coordinator.features.tasks.waits import WAIT_S_MAX, is_awaited
+from coordinator.fleet.tasks.waits import WAIT_S_MAX, is_awaited
 from worker_agent.tasks.dispatcher.obstacles import CAUSE_CHARS_MAX
 
 WAITING = task_pb2.TASK_STATE_WAITING

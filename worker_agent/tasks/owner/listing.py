@@ -17,7 +17,7 @@ from coordinator.common.model.clock import check_period
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import key_hash
 from coordinator.common.model.scope import Scope
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner import lifecycle, views

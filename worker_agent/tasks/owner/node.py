@@ -24,7 +24,7 @@ from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition
 from coordinator.api.v1.dispatch_pb2 import Confirmation, InstanceFrame, InstanceHello, OwnerMessage
 from coordinator.common.model.clock import LEASE_MARGIN
 from coordinator.common.model.errors import TaskNotFound
-from coordinator.features.tasks.model import task_hash
+from coordinator.fleet.tasks.model import task_hash
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.owner.attempts.awaits import schedule_recheck
 from worker_agent.tasks.owner.clock_steps import ClockSteps

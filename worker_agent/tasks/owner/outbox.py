@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from coordinator.api.v1.dispatch_pb2 import AttemptReply, OutboxMessage
 from coordinator.api.v1.task_pb2 import TaskSubmission
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.requests import SendOutbox
 from worker_agent.tasks.owner.store import sequences

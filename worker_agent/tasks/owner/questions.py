@@ -11,7 +11,7 @@ import json
 from coordinator.api.v1.task_pb2 import Task, TaskQuestion, TaskSignal
 from coordinator.api.v1.thread_pb2 import ThreadEvent
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
-from coordinator.features.tasks.model import FINAL_STATES
+from coordinator.fleet.tasks.model import FINAL_STATES
 from worker_agent.common.answers import find_misfit
 from worker_agent.common.argument_cost import is_cheap
 

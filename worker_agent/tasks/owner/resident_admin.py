@@ -11,7 +11,7 @@ from coordinator.api.v1.resident_pb2 import ResidentInfo, ResidentRow
 from coordinator.api.v1.task_pb2 import ListResidentsRequest, ListResidentsResponse, RunResidentCommandRequest
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.common.model.keys import key_hash
-from coordinator.features.tasks.model import LIST_RESIDENTS_MAX, LIST_TASKS_DEFAULT, RESIDENT_CURSOR_SEPARATOR
+from coordinator.fleet.tasks.model import LIST_RESIDENTS_MAX, LIST_TASKS_DEFAULT, RESIDENT_CURSOR_SEPARATOR
 from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.common.protocol.requests import ResidentState
 from worker_agent.tasks.dispatcher.entries import Phase

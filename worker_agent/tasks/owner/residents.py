@@ -28,7 +28,7 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.resident_pb2 import ResidentCommand, ResidentLease, ResidentRow, ResidentSize
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.common.runtime.backoff import backoff_s
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.tasks.dispatcher.counts import FAILING, FULL, RestingKey
 from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
 from worker_agent.tasks.owner import lifecycle

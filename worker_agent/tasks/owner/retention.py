@@ -15,7 +15,7 @@ from coordinator.api.v1.blob_pb2 import BlobHolder
 from coordinator.api.v1.dispatch_pb2 import TaskStatus
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import TASK_STATE_UNSPECIFIED
-from coordinator.features.tasks.model import FINAL_STATES, REDRIVABLE_STATES
+from coordinator.fleet.tasks.model import FINAL_STATES, REDRIVABLE_STATES
 from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.store import indexes, relatives, sequences

@@ -30,7 +30,7 @@ from coordinator.common.model.errors import (
     UserSuspended,
 )
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX
-from coordinator.features.tasks.model import RECURRING_PRIORITY, declared_priority
+from coordinator.fleet.tasks.model import RECURRING_PRIORITY, declared_priority
 from worker_agent.cluster.state.walks import WalkThrottle
 from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.owner import admission

@@ -20,7 +20,7 @@ from coordinator.apps.schedules import status as decide
 from coordinator.apps.schedules.status import Rows
 from coordinator.common.model.errors import Overloaded, RefusalReason, Refused
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFIX
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.cluster.state.writes import Accept
 from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.owner.context import OwnerContext

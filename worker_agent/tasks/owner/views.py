@@ -8,7 +8,7 @@ until it is added to `for_list` and `for_user`.
 from __future__ import annotations
 
 from coordinator.api.v1.task_pb2 import Task, TaskInfo
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 
 WAITS_LISTED = 5
 """The most awaited signals, and the most awaited children, per task in a listing, which must fit into one message."""

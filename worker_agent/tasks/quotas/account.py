@@ -18,7 +18,7 @@ from typing import NamedTuple
 from msgspec import json
 
 from coordinator.common.model.clock import CLOCK_STEP_MS_MIN
-from coordinator.features.quotas.model import (
+from coordinator.fleet.quotas.model import (
     CONSUMABLES,
     GAUGES,
     MEASURED,
@@ -28,7 +28,7 @@ from coordinator.features.quotas.model import (
     USD_DIGITS,
     has_counter,
 )
-from coordinator.features.quotas.policy import Amounts, Subject
+from coordinator.fleet.quotas.policy import Amounts, Subject
 from worker_agent.tasks.quotas.charges import CACHED_TOKENS, MARGINS, OTHER_USD, UNPRICED_TOKENS
 from worker_agent.tasks.quotas.history import DAY_MS
 

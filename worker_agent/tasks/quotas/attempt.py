@@ -21,10 +21,10 @@ from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.errors import CoordinatorError, QuotaExceeded, QuotaTooSmall
 from coordinator.common.model.usage import Usage
 from coordinator.common.rpc.retry import may_retry
-from coordinator.features.quotas.model import USD_DIGITS
-from coordinator.features.quotas.usage import add_model_call
-from coordinator.features.tasks.model import CLASSES
-from coordinator.features.tasks.model_calls import ModelCall
+from coordinator.fleet.quotas.model import USD_DIGITS
+from coordinator.fleet.quotas.usage import add_model_call
+from coordinator.fleet.tasks.model import CLASSES
+from coordinator.fleet.tasks.model_calls import ModelCall
 from worker_agent.common.protocol.requests import ReserveTokens, SettleTokens
 from worker_agent.tasks.quotas.holds import UNREPORTED_WAIT_S, HeldBack, SettlementTimeout, WaitingAttempts
 from worker_agent.tasks.quotas.rates import Rates

@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from coordinator.common.metrics.samples import Sample
-from coordinator.features.quotas.model import BUDGETS, UNCACHED_PER_DAY, UNPRICED_PER_DAY, USD_PER_DAY, format_amount
-from coordinator.features.quotas.policy import CLUSTER, DEFAULT_UNPRICED_PER_DAY, DEFAULT_USD_PER_DAY, Subject
+from coordinator.fleet.quotas.model import BUDGETS, UNCACHED_PER_DAY, UNPRICED_PER_DAY, USD_PER_DAY, format_amount
+from coordinator.fleet.quotas.policy import CLUSTER, DEFAULT_UNPRICED_PER_DAY, DEFAULT_USD_PER_DAY, Subject
 from worker_agent.tasks.quotas.account import Account, Shortage, rounded
 
 REFUSAL_MS = 300_000

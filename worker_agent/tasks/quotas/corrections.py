@@ -12,8 +12,8 @@ import math
 from coordinator.api.v1.quota_pb2 import QuotaCorrection, ResetQuotaBalanceRequest
 from coordinator.common.model import check_key
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.quotas.model import BALANCE_SCOPES, BUDGETS, GAUGES, check_amounts, check_choice
-from coordinator.features.quotas.policy import CLUSTER, Amounts, Subject
+from coordinator.fleet.quotas.model import BALANCE_SCOPES, BUDGETS, GAUGES, check_amounts, check_choice
+from coordinator.fleet.quotas.policy import CLUSTER, Amounts, Subject
 from worker_agent.tasks.quotas.account import Account
 from worker_agent.tasks.quotas.history import NOTHING
 from worker_agent.tasks.quotas.reservations import Reservation

@@ -23,8 +23,8 @@ from msgspec import json
 from coordinator.api.v1.quota_pb2 import GetUsageHistoryRequest, ModelUsage, UsageGroup
 from coordinator.common.model import check_key
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.quotas.model import USD_DIGITS, check_amount, check_choice
-from coordinator.features.quotas.usage import COUNTERS, DIMENSIONS, ERASED_USER
+from coordinator.fleet.quotas.model import USD_DIGITS, check_amount, check_choice
+from coordinator.fleet.quotas.usage import COUNTERS, DIMENSIONS, ERASED_USER
 
 DAY_MS = 86_400_000
 DAYS = "usage/days/"

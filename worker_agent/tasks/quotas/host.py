@@ -26,8 +26,8 @@ from coordinator.common.metrics.samples import Sample
 from coordinator.common.model import Clock, key_hash
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, Overloaded
 from coordinator.common.runtime.grpc.errors import log_internal_error
-from coordinator.features.quotas.model import LEDGER_KEY, OPERATIONS_MAX
-from coordinator.features.quotas.policy_cache import PolicyCache
+from coordinator.fleet.quotas.model import LEDGER_KEY, OPERATIONS_MAX
+from coordinator.fleet.quotas.policy_cache import PolicyCache
 from worker_agent.cluster.state.embedded import EmbeddedStore, locate_primary
 from worker_agent.cluster.state.interface import ShardHost
 from worker_agent.tasks.quotas import history

@@ -22,9 +22,9 @@ from coordinator.common.model import Clock
 from coordinator.common.model.errors import CoordinatorError, GrantExpired, QuotaExceeded, QuotaTooSmall
 from coordinator.common.model.usage import Usage
 from coordinator.common.runtime.ticks import next_tick
-from coordinator.features.quotas.client import AsyncQuotasClient
-from coordinator.features.quotas.model import BUDGETS, TASK_RESOURCES, TTL_S_MAX
-from coordinator.features.quotas.policy import Amounts, Subject
+from coordinator.fleet.quotas.client import AsyncQuotasClient
+from coordinator.fleet.quotas.model import BUDGETS, TASK_RESOURCES, TTL_S_MAX
+from coordinator.fleet.quotas.policy import Amounts, Subject
 from worker_agent.common.protocol.requests import ReserveTokens
 from worker_agent.tasks.quotas.account import HELD_RETRY_MS
 from worker_agent.tasks.quotas.attempt import BudgetSpent

@@ -42,9 +42,9 @@ from coordinator.common.model.errors import (
     Refused,
 )
 from coordinator.common.runtime.grpc.errors import encode_error
-from coordinator.features.quotas import model
-from coordinator.features.quotas.model import format_amount
-from coordinator.features.quotas.policy import (
+from coordinator.fleet.quotas import model
+from coordinator.fleet.quotas.model import format_amount
+from coordinator.fleet.quotas.policy import (
     CLUSTER,
     PRIORITY_MULTIPLIERS,
     Amounts,
@@ -52,7 +52,7 @@ from coordinator.features.quotas.policy import (
     Subject,
     has_built_in_budget,
 )
-from coordinator.features.quotas.usage import ERASED_USER, NAME_CHARS_MAX, check_model
+from coordinator.fleet.quotas.usage import ERASED_USER, NAME_CHARS_MAX, check_model
 from worker_agent.tasks.quotas import corrections
 from worker_agent.tasks.quotas.account import HELD_RETRY_MS, Account, Shortage, rounded
 from worker_agent.tasks.quotas.budgets import SharedBudgets

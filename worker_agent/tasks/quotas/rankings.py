@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from coordinator.features.quotas.model import TOP_USERS_MAX
+from coordinator.fleet.quotas.model import TOP_USERS_MAX
 
 
 class Score(NamedTuple):

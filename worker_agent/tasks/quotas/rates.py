@@ -18,8 +18,8 @@ from coordinator.api.v1.quota_pb2 import ReserveQuota
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import CoordinatorError, QuotaExceeded
 from coordinator.common.runtime.background import BackgroundTasks
-from coordinator.features.quotas.client import AsyncQuotasClient
-from coordinator.features.quotas.model import MEASURED
+from coordinator.fleet.quotas.client import AsyncQuotasClient
+from coordinator.fleet.quotas.model import MEASURED
 from worker_agent.tasks.quotas.buckets import Buckets
 
 USERS_MAX = 10_000

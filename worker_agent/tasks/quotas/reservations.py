@@ -7,7 +7,7 @@ from typing import NamedTuple
 from msgspec import json
 
 from coordinator.common.model.errors import RefusalReason, Refused
-from coordinator.features.quotas.policy import Amounts, Subject
+from coordinator.fleet.quotas.policy import Amounts, Subject
 from worker_agent.tasks.quotas.history import NOTHING, Counts, Labels
 
 OPEN = "state/open/"

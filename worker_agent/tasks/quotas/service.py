@@ -28,8 +28,8 @@ from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls import audit
 from coordinator.common.tls.interceptor import instance_of, peer_of
 from coordinator.features.auth.keys.grants import Grants
-from coordinator.features.quotas.client import AsyncQuotasClient
-from coordinator.features.quotas.model import OPERATIONS_MAX, RANKED, check_choice
+from coordinator.fleet.quotas.client import AsyncQuotasClient
+from coordinator.fleet.quotas.model import OPERATIONS_MAX, RANKED, check_choice
 from worker_agent.cluster.state.interface import ShardHost
 from worker_agent.cluster.state.writes import check_user
 from worker_agent.tasks.quotas import history

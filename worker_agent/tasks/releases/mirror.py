@@ -8,7 +8,7 @@ import logging
 from coordinator.apps.deployments.client import get_deployment
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.masters import Masters
-from coordinator.features.tasks.catalog_cache import CatalogCache
+from coordinator.fleet.tasks.catalog_cache import CatalogCache
 from worker_agent.tasks.releases.store import ReleaseStore
 
 RETRY_S = 5.0

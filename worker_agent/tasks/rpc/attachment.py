@@ -9,7 +9,7 @@ from contextlib import suppress
 from coordinator.api.v1.dispatch_pb2 import DispatcherFrame, InstanceFrame, InstanceHello
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.model.errors import InvalidRequest, OutcomeUnknown
-from coordinator.features.tasks.catalog_cache import CatalogCache
+from coordinator.fleet.tasks.catalog_cache import CatalogCache
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.jobs import connect

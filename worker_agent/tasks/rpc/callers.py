@@ -32,10 +32,10 @@ from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import Identity, Role
 from coordinator.features.auth.keys.grants import SIGNATURE_BYTES, Grants
 from coordinator.features.auth.tokens.verifier import TokenVerifier
-from coordinator.features.tasks import model
-from coordinator.features.tasks.catalog_cache import CatalogCache
-from coordinator.features.tasks.ownership import require_cross_user, require_webhooks
-from coordinator.features.tasks.waits import USER
+from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.catalog_cache import CatalogCache
+from coordinator.fleet.tasks.ownership import require_cross_user, require_webhooks
+from coordinator.fleet.tasks.waits import USER
 from worker_agent.tasks.owner import views
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner

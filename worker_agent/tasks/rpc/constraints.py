@@ -15,8 +15,8 @@ from coordinator.api.v1.task_pb2 import WakeCondition
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.tls.constraints import require_pools
-from coordinator.features.tasks.model import BATCH_TASKS_MAX, ERROR_CHARS_MAX
-from coordinator.features.tasks.waits import CONDITION_BYTES_MAX
+from coordinator.fleet.tasks.model import BATCH_TASKS_MAX, ERROR_CHARS_MAX
+from coordinator.fleet.tasks.waits import CONDITION_BYTES_MAX
 
 NAME_CHARS_MAX = 128
 SLOTS_MAX = 1_000_000

@@ -10,7 +10,7 @@ from itertools import starmap
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import ResolveDeadLettersRequest, ResolveDeadLettersResponse
 from coordinator.common.model.errors import Refused
-from coordinator.features.tasks import differences, model
+from coordinator.fleet.tasks import differences, model
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.owner import lifecycle, listing
 from worker_agent.tasks.owner.host import Owners, ranges_of

@@ -7,8 +7,8 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from coordinator.common.model.errors import TaskNotFound
-from coordinator.features.tasks import model
-from coordinator.features.tasks.router import TaskRouter
+from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.router import TaskRouter
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.store import relatives
 from worker_agent.tasks.owner.store.rows import PAGE_ROWS

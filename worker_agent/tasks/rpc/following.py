@@ -17,7 +17,7 @@ from coordinator.api.v1.task_pb2 import (
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, NotPrimary
 from coordinator.common.model.keys import key_hash
 from coordinator.common.runtime.grpc.errors import encode_error
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.cluster.state.writes import check_user
 from worker_agent.tasks.owner import views
 from worker_agent.tasks.owner.host import Owners

@@ -25,10 +25,10 @@ from coordinator.common.model.keys import check_key, key_hash
 from coordinator.common.rpc.errors import error_of_detail
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.common.tls.certificates import Identity
-from coordinator.features.quotas.client import AsyncQuotasClient
-from coordinator.features.quotas.policy import QuotaRules
-from coordinator.features.tasks import model
-from coordinator.features.tasks.router import TaskRouter
+from coordinator.fleet.quotas.client import AsyncQuotasClient
+from coordinator.fleet.quotas.policy import QuotaRules
+from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.router import TaskRouter
 from worker_agent.tasks.dispatcher.pool import Pool
 from worker_agent.tasks.dispatcher.waiting_turns import Ticket
 from worker_agent.tasks.owner.host import Owners

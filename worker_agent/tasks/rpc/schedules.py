@@ -24,8 +24,8 @@ from coordinator.common.rpc.fingerprints import request_fingerprint
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.tls.interceptor import caller_of
-from coordinator.features.tasks.model import RECURRING_PRIORITY, defines_all, parse_priority
-from coordinator.features.tasks.router import TaskRouter
+from coordinator.fleet.tasks.model import RECURRING_PRIORITY, defines_all, parse_priority
+from coordinator.fleet.tasks.router import TaskRouter
 from worker_agent.cluster.state.generation import being_erased
 from worker_agent.cluster.state.walks import WalkThrottle
 from worker_agent.cluster.state.writes import check_user

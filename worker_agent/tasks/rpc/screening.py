@@ -1,4 +1,4 @@
-"""Tell a router which turns are not worth submitting. See coordinator/features/tasks/screening.py.
+"""Tell a router which turns are not worth submitting. See coordinator/fleet/tasks/screening.py.
 
 Invariant: a turn is refused only if its current owner knows that it is new. In any doubt it passes, and its submission
 then gets the full answer.
@@ -13,7 +13,7 @@ from contextlib import suppress
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.keys import key_hash
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.rpc.callers import Caller

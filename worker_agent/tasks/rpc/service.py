@@ -30,9 +30,9 @@ from coordinator.common.runtime.shielding import shield
 from coordinator.common.tls import audit
 from coordinator.common.tls.authorization import STATE_CONTENTS
 from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
-from coordinator.features.tasks import model
-from coordinator.features.tasks.router import TaskRouter
-from coordinator.features.tasks.waits import check_signal, set_sender
+from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.router import TaskRouter
+from coordinator.fleet.tasks.waits import check_signal, set_sender
 from worker_agent.cluster.state.writes import check_user
 from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.common.oauth_http import revoke

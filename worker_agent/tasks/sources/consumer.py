@@ -27,7 +27,7 @@ from coordinator.common.model.errors import (
     UnknownTask,
 )
 from coordinator.common.runtime.threads import in_thread
-from coordinator.features.tasks.router import TaskRouter
+from coordinator.fleet.tasks.router import TaskRouter
 from worker_agent.tasks.sources.broker import Delivery, Settlement
 from worker_agent.tasks.sources.message import dead_letter, parse_message
 

@@ -11,7 +11,7 @@ from coordinator.common.config.sections.tasks import SourceSettings
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.model.scope import Scope
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.tasks.sources.broker import MESSAGE_BYTES_MAX
 
 _Name = Annotated[str, Meta(min_length=1, max_length=200)]

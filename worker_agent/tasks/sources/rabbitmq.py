@@ -16,7 +16,7 @@ from aio_pika.abc import AbstractChannel, AbstractConnection, AbstractExchange, 
 from yarl import URL
 
 from coordinator.common.model.errors import BackendUnavailable
-from coordinator.features.tasks.model import batches
+from coordinator.fleet.tasks.model import batches
 from worker_agent.tasks.sources.broker import MESSAGE_BYTES_MAX, WINDOW_MESSAGES, BrokerAddress, Delivery, Settlement
 
 PRIORITY_MAX = 10

@@ -20,7 +20,7 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
 from coordinator.common.model.errors import BackendUnavailable
-from coordinator.features.tasks.model import BATCH_BYTES
+from coordinator.fleet.tasks.model import BATCH_BYTES
 from worker_agent.tasks.sources.broker import MESSAGE_BYTES_MAX, WINDOW_MESSAGES, BrokerAddress, Delivery, Settlement
 
 POLL_S = 0.05

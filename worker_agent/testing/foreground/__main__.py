@@ -20,8 +20,8 @@ from coordinator.common.console.errors import EXIT_FAILED, report_errors
 from coordinator.common.console.output import multiline
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.features.tasks.cli.conversation import ReplyPrinter
-from coordinator.features.tasks.cli.run import Job
+from coordinator.fleet.tasks.cli.conversation import ReplyPrinter
+from coordinator.fleet.tasks.cli.run import Job
 from worker_agent.errors import Throttled
 from worker_agent.handler.loader import add_app_directory, format_traceback, load_app
 from worker_agent.rehearsal.effects import EffectGuard

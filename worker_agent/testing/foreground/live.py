@@ -13,9 +13,9 @@ from coordinator.api.v1.task_pb2 import TaskSubmission, WakeCondition
 from coordinator.api.v1.thread_pb2 import ThreadEvent
 from coordinator.apps.threads.model import turn_arguments, turn_submission
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.tasks.cli.conversation import ReplyPrinter
-from coordinator.features.tasks.cli.run import Job
-from coordinator.features.tasks.waits import new_signal
+from coordinator.fleet.tasks.cli.conversation import ReplyPrinter
+from coordinator.fleet.tasks.cli.run import Job
+from coordinator.fleet.tasks.waits import new_signal
 from worker_agent.common.protocol.requests import Changes, JournalEntry, Result, RuntimeRequest, SendSignal, Wait
 from worker_agent.sdk.app import App
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt

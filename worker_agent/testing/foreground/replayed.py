@@ -30,9 +30,9 @@ from coordinator.common.console.errors import EXIT_FAILED
 from coordinator.common.console.output import echo
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, UnknownTask
 from coordinator.features.blobs.transfer import load_value
-from coordinator.features.tasks.cli.conversation import ReplyPrinter
-from coordinator.features.tasks.cli.run import Job
-from coordinator.features.tasks.history import FAILED_OUTCOMES, shorten
+from coordinator.fleet.tasks.cli.conversation import ReplyPrinter
+from coordinator.fleet.tasks.cli.run import Job
+from coordinator.fleet.tasks.history import FAILED_OUTCOMES, shorten
 from worker_agent.common.protocol import requests
 from worker_agent.common.protocol.recorded_inputs import INPUT_BYTES_MAX, RECORDED, decode_inputs, question
 from worker_agent.common.protocol.requests import R, Request

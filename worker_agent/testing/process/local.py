@@ -13,7 +13,7 @@ from typing import Any
 from coordinator.api.v1 import task_pb2
 from coordinator.common.model.usage import Usage
 from coordinator.common.runtime.shielding import shield
-from coordinator.features.tasks.model import ERROR_CHARS_MAX
+from coordinator.fleet.tasks.model import ERROR_CHARS_MAX
 from worker_agent.common.protocol.channel import resolved
 from worker_agent.common.protocol.commands import AnnounceMessage, HandlerResult, RunResult
 from worker_agent.common.protocol.requests import Changes, Invocation

@@ -14,7 +14,7 @@ from typing import Any, Protocol, cast
 
 from coordinator.common.model.errors import TaskCancelled, TaskFailed
 from coordinator.common.runtime.shielding import shield
-from coordinator.features.tasks.model_calls import ModelCall
+from coordinator.fleet.tasks.model_calls import ModelCall
 from worker_agent.common.protocol import requests
 from worker_agent.common.protocol.channel import resolved
 from worker_agent.common.protocol.requests import Changes, JournalEntry, R, Request, RuntimeRequest

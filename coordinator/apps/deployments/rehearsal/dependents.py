@@ -21,9 +21,9 @@ from coordinator.common.model.formatting import format_names
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.retry import may_retry
 from coordinator.features.cron.client import CronClient
-from coordinator.features.tasks.client import open_router
-from coordinator.features.tasks.model import catalog_of, find_definition
-from coordinator.features.tasks.schemas import compile_schema
+from coordinator.fleet.tasks.client import open_router
+from coordinator.fleet.tasks.model import catalog_of, find_definition
+from coordinator.fleet.tasks.schemas import compile_schema
 
 
 class _Demands(NamedTuple):

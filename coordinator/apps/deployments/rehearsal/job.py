@@ -14,7 +14,7 @@ import msgspec
 from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.apps.deployments.rehearsal.reads import Read
 from coordinator.common.config.sdk import BrowserSettings, LlmSettings, WorkspaceSettings
-from coordinator.features.tasks.differences import Difference
+from coordinator.fleet.tasks.differences import Difference
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):

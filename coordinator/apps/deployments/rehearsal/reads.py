@@ -14,7 +14,7 @@ from coordinator.api.v1.state_pb2 import ReadRequest, ScanRequest
 from coordinator.api.v1.task_pb2 import TaskInfo
 from coordinator.api.v1.thread_pb2 import ThreadRange
 from coordinator.apps.threads.calls import ThreadCalls
-from coordinator.features.tasks.router import TaskRouter
+from coordinator.fleet.tasks.router import TaskRouter
 
 
 class GetTask(msgspec.Struct, frozen=True, tag=True):

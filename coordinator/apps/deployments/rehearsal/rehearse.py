@@ -23,9 +23,9 @@ from coordinator.common.console.session import Session
 from coordinator.common.model.errors import CoordinatorError, DefiniteError, Forbidden, TaskNotFound
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.retry import may_retry
-from coordinator.features.tasks import model
-from coordinator.features.tasks.client import TasksClient, open_router
-from coordinator.features.tasks.router import check_complete
+from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.client import TasksClient, open_router
+from coordinator.fleet.tasks.router import check_complete
 
 TASKS_DEFAULT = 200
 JOURNALS_PER_TASK = 4

@@ -17,7 +17,7 @@ from coordinator.apps.deployments.rehearsal.job import Verdict
 from coordinator.apps.deployments.rehearsal.sample import is_running_code
 from coordinator.common.console.output import join_lines, join_sections
 from coordinator.common.console.structure import Plain
-from coordinator.features.tasks.differences import Difference, difference_id
+from coordinator.fleet.tasks.differences import Difference, difference_id
 
 GROUPS_SHOWN_MAX = 10
 _STILL_RUNNING = "it is running now, and meets the new code only if it waits or is retried"

@@ -14,7 +14,7 @@ from coordinator.apps.schedules.model import Schedule, ScheduleOptions
 from coordinator.common.console.formatting import NOTHING, age, ahead, duration, local_time
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, facts, table
-from coordinator.features.tasks.cli.options import arguments_option, parse_seconds
+from coordinator.fleet.tasks.cli.options import arguments_option, parse_seconds
 
 _user_option = click.option("--user", required=True, help="The user that the schedules belong to.")
 

@@ -10,7 +10,7 @@ from coordinator.apps.threads.model import channel_task
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.tasks.client import TasksClient
+from coordinator.fleet.tasks.client import TasksClient
 
 DEADLINE_S = 60
 

@@ -25,12 +25,12 @@ from coordinator.common.console.errors import EXIT_FAILED
 from coordinator.common.console.output import echo
 from coordinator.common.console.session import Session, pass_session
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, TaskError, UnknownTask
-from coordinator.features.tasks.cli.conversation import ReplyPrinter, read_line
-from coordinator.features.tasks.cli.options import arguments_option
-from coordinator.features.tasks.cli.tasks import NOTICE_AFTER_S
-from coordinator.features.tasks.client import TaskHandle, TasksClient
-from coordinator.features.tasks.history import Retraction
-from coordinator.features.tasks.model import has_waiting_cause
+from coordinator.fleet.tasks.cli.conversation import ReplyPrinter, read_line
+from coordinator.fleet.tasks.cli.options import arguments_option
+from coordinator.fleet.tasks.cli.tasks import NOTICE_AFTER_S
+from coordinator.fleet.tasks.client import TaskHandle, TasksClient
+from coordinator.fleet.tasks.history import Retraction
+from coordinator.fleet.tasks.model import has_waiting_cause
 
 POLL_S = 0.2
 """After this long without output, look whether the turn waits for a signal."""

@@ -20,8 +20,8 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.scope import Scope
 from coordinator.features.auth.tokens.cli.commands import parse_ttl_s
 from coordinator.features.auth.tokens.client import TokensClient
-from coordinator.features.tasks.client import TasksClient
-from coordinator.features.tasks.waits import parse_value
+from coordinator.fleet.tasks.client import TasksClient
+from coordinator.fleet.tasks.waits import parse_value
 
 _user_option = click.option("--user", required=True, help="The user that the threads belong to.")
 

@@ -18,8 +18,8 @@ from coordinator.apps.threads.drafts import Drafts
 from coordinator.apps.threads.formatting import event_text, match_text
 from coordinator.common.console.output import echo
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, Refused
-from coordinator.features.tasks.cli.conversation import ReplyPrinter, read_line
-from coordinator.features.tasks.client import TaskHandle
+from coordinator.fleet.tasks.cli.conversation import ReplyPrinter, read_line
+from coordinator.fleet.tasks.client import TaskHandle
 
 RECENT_EVENTS = 12
 IDLE_POLL_S = 1.0

@@ -21,7 +21,7 @@ from coordinator.features.cron.codec import (
     launch_to_proto,
     loop_to_proto,
 )
-from coordinator.features.tasks import catalog
+from coordinator.fleet.tasks import catalog
 
 LAUNCHES_PRUNED_AT_ONCE_MAX = 100
 """Maximum number of old launches that one `put_launch` deletes from a job's history.

@@ -15,7 +15,7 @@ from coordinator.common.config.sections.backup import BackupSettings
 from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.features.backups.location import Location
-from coordinator.features.tasks.model import DEFAULT_SLOTS
+from coordinator.fleet.tasks.model import DEFAULT_SLOTS
 from tests.support.cluster import Cluster
 from tests.support.forking import run_clusterctl
 from tests.support.serving import APP, Served, loopback_hosts

@@ -22,7 +22,7 @@ def test_callers_and_workers_import_only_their_own_libraries() -> None:
     caller = "import coordinator.client, worker_agent.testing, worker_agent.testing.foreground\n"
     caller += "from coordinator.cli.main import COMMANDS, resolve\n"
     assert not run_with("", caller + "for each in COMMANDS: resolve(each.target)").stderr
-    assert not run_with("worker", "import worker_agent.main, worker_agent.agent").stderr
+    assert not run_with("worker", "import worker_agent.main, worker_agent.daemon.agent").stderr
 
 
 @pytest.mark.parametrize(

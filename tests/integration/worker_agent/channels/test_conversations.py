@@ -11,7 +11,7 @@ from aiohttp.test_utils import TestServer
 from coordinator.apps.threads.controls import ANSWER_NEEDS_BUTTON
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.tasks.notices import FAILED_TEXT
+from coordinator.fleet.tasks.notices import FAILED_TEXT
 from tests.support.drivers.chat import CHAT, OTHER, PHONE, World, linked_world, said
 from tests.support.samples import block, file_sample
 from tests.support.servers.llm import Provider

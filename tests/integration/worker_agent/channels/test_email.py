@@ -11,7 +11,7 @@ from email.message import EmailMessage
 import pytest
 
 from coordinator.client import ClusterClient
-from coordinator.features.tasks.notices import DEFAULTS, STOP_ADVICE
+from coordinator.fleet.tasks.notices import DEFAULTS, STOP_ADVICE
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, rehearse_test_app
 from tests.support.cluster import unique_name

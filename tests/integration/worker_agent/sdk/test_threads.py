@@ -15,7 +15,7 @@ from coordinator.apps.threads.model import CALLER_MESSAGES
 from coordinator.client import File
 from coordinator.common.model.errors import Forbidden, InvalidRequest, QueueFull, Refused, TooManySignals
 from coordinator.common.model.keys import THREAD_PREFIX
-from coordinator.features.tasks.notices import FAILED_TEXT
+from coordinator.fleet.tasks.notices import FAILED_TEXT
 from tests.support.apps import threads
 from tests.support.images import PNG, PNG_URL
 from tests.support.servers.scripted_model import ScriptedModel, call, script, scripted_model

@@ -23,7 +23,7 @@ import openai
 import pytest
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.tasks.notices import FAILED_TEXT
+from coordinator.fleet.tasks.notices import FAILED_TEXT
 from coordinator.local.local_cluster import LocalCluster
 from tests.support import webhooks
 from tests.support.access import clusterctl

@@ -16,7 +16,7 @@ from opentelemetry.sdk.trace import TracerProvider
 
 from coordinator.client import ClusterClient
 from coordinator.common.model.errors import InvalidArguments
-from coordinator.features.tasks.client import TaskHandle
+from coordinator.fleet.tasks.client import TaskHandle
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import Cluster

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from coordinator.common.runtime.http.listener import PUBLIC_PORT
-from coordinator.features.tasks.edge.model import BUSY_HEADER
+from coordinator.fleet.tasks.edge.model import BUSY_HEADER
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 from tests.support.waiting import eventually

@@ -11,7 +11,7 @@ from coordinator.api.v1.state_pb2 import ScanRequest
 from coordinator.cli.main import run
 from coordinator.client import InvalidRequest
 from coordinator.common.model.keys import GENERATION_KEY
-from tests.integration.coordinator.features.scaling.test_autoscaling import FAST, start_pool
+from tests.integration.coordinator.fleet.scaling.test_autoscaling import FAST, start_pool
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until
 

@@ -21,7 +21,7 @@ from coordinator.client import ClusterClient, InvalidRequest, Retraction, TaskFa
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import key_hash
 from coordinator.common.model.keys import SECRET_PREFIX
-from coordinator.features.tasks.client import TaskHandle
+from coordinator.fleet.tasks.client import TaskHandle
 from coordinator.local.daemons import program
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, wait_for_instances

@@ -14,7 +14,7 @@ from coordinator.api.v1 import task_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.tasks.router import task_result
+from coordinator.fleet.tasks.router import task_result
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
 

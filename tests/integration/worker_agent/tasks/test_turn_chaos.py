@@ -19,8 +19,8 @@ import pytest
 from coordinator.api.records import TaskInfo
 from coordinator.common.config.sections.tasks import PoolSettings, TaskSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.tasks.client import TaskHandle
-from coordinator.features.tasks.model import DEFAULT_SLOTS
+from coordinator.fleet.tasks.client import TaskHandle
+from coordinator.fleet.tasks.model import DEFAULT_SLOTS
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.owners import owner_of

@@ -29,7 +29,7 @@ from coordinator.client import (
     WouldMissDeadline,
 )
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.tasks.notices import DEFAULTS
+from coordinator.fleet.tasks.notices import DEFAULTS
 from coordinator.local.daemons import program
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import clusterctl

@@ -15,7 +15,7 @@ import pytest
 from coordinator.api.v1.state_pb2 import ScanRequest
 from coordinator.client import ClusterClient, CoordinatorError, TaskNotFound
 from coordinator.common.model.keys import GENERATION_KEY
-from coordinator.features.tasks.client import TaskHandle
+from coordinator.fleet.tasks.client import TaskHandle
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.large import noise

@@ -15,7 +15,7 @@ from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.runtime.build import build_version
 from coordinator.common.tls.certificates import Role
-from coordinator.features.tasks.summary import QueueSummary
+from coordinator.fleet.tasks.summary import QueueSummary
 
 MASTERS = ("m1", "m2", "m3")
 WORKER = DaemonFacts(

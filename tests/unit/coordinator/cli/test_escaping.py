@@ -26,7 +26,7 @@ from coordinator.common.console.table import Column, facts, paragraph, table
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.escaping import escape
 from coordinator.common.runtime.logs import JsonFormatter, TextFormatter
-from coordinator.features.monitoring.alerts.messages import resolved_message
+from coordinator.fleet.monitoring.alerts.messages import resolved_message
 
 HOSTILE = "é\x1b[2J\n\r\x7f\x9b\u202e\u2028[red]"
 ESCAPED = r"é\x1b[2J\n\r\x7f\x9b\u202e\u2028[red]"

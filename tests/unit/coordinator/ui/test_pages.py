@@ -29,7 +29,7 @@ from coordinator.client import AsyncClusterClient
 from coordinator.common.model import SystemClock
 from coordinator.common.model.scope import Scope
 from coordinator.features.auth.tokens.model import Token
-from coordinator.features.monitoring.planning.answer import plan_capacity
+from coordinator.fleet.monitoring.planning.answer import plan_capacity
 from coordinator.ui.cache import ReadCache
 from coordinator.ui.charts import scaling_figure
 from coordinator.ui.rendering import create_environment, split_problem

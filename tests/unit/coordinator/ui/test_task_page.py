@@ -9,8 +9,8 @@ from coordinator.api.v1.task_pb2 import JournalEntry, ReadJournalResponse, TaskI
 from coordinator.common.model import SystemClock
 from coordinator.common.model.scope import Scope
 from coordinator.features.auth.tokens.model import Token
-from coordinator.features.tasks.client import AsyncTaskHandle
-from coordinator.features.tasks.entry_details import EntryDetails
+from coordinator.fleet.tasks.client import AsyncTaskHandle
+from coordinator.fleet.tasks.entry_details import EntryDetails
 from coordinator.ui.cache import ReadCache
 from coordinator.ui.routing import View
 from coordinator.ui.security import User

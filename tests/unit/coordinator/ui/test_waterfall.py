@@ -9,8 +9,8 @@ import pytest
 from coordinator.api.records import AttemptInfo, TaskInfo
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.usage import Usage
-from coordinator.features.tasks.entry_details import EntryDetails, WakeCause
-from coordinator.features.tasks.model_calls import ModelCall, ModelMessage
+from coordinator.fleet.tasks.entry_details import EntryDetails, WakeCause
+from coordinator.fleet.tasks.model_calls import ModelCall, ModelMessage
 from coordinator.ui.pages.task import Window
 from coordinator.ui.transcript import without_bookkeeping
 from coordinator.ui.waterfall import Row, arrange, entry_row, time_axis

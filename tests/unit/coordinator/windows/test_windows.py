@@ -10,7 +10,7 @@ from coordinator.cli.main import run
 from coordinator.common.config.sections.provisioner import ProvisionerSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError, Forbidden
-from coordinator.features.scaling.provisioning.provisioners.interface import (
+from coordinator.fleet.scaling.provisioning.provisioners.interface import (
     PoolScope,
     ProvisionerError,
     make_provisioner,

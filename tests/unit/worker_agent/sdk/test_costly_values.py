@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from coordinator.features.tasks import json_budget
-from coordinator.features.tasks.json_budget import JsonBudget, OverBudget
+from coordinator.fleet.tasks import json_budget
+from coordinator.fleet.tasks.json_budget import JsonBudget, OverBudget
 from worker_agent import App, Context
 from worker_agent.common.protocol.requests import Invocation, Runtime
 from worker_agent.errors import NeedsOwnProcess, Suspended

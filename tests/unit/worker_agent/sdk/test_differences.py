@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from coordinator.features.tasks.differences import Difference
+from coordinator.fleet.tasks.differences import Difference
 from worker_agent import App, BlockingContext, Context
 from worker_agent.errors import NonDeterministic
 from worker_agent.testing import AppTester

@@ -8,7 +8,7 @@ from dataclasses import asdict
 
 import pytest
 
-from coordinator.features.tasks.entry_details import EntryDetails, FileChanges, RecordedRequest, WakeCause
+from coordinator.fleet.tasks.entry_details import EntryDetails, FileChanges, RecordedRequest, WakeCause
 from tests.support.drivers.turn import journal, make_tester
 from worker_agent import Context
 from worker_agent.runtime.replay.entries.records import AcceptedRequest, CallRecord, from_entry, to_entry

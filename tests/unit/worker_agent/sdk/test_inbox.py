@@ -11,7 +11,7 @@ import pytest
 from pydantic import AfterValidator
 
 from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed, WaitCycle
-from coordinator.features.tasks.model import INTERRUPTIONS_MAX, TAKEN_MAX
+from coordinator.fleet.tasks.model import INTERRUPTIONS_MAX, TAKEN_MAX
 from worker_agent import App, BlockingContext, Context, PermanentError, Step
 from worker_agent.testing import AppTester
 

@@ -12,8 +12,8 @@ from dateutil import tz  # type: ignore[import-untyped]
 from pydantic import BaseModel, Field, PrivateAttr, model_validator
 
 from coordinator.client import InvalidArguments, InvalidRequest
-from coordinator.features.tasks import payloads
-from coordinator.features.tasks.losses import refuses_losses
+from coordinator.fleet.tasks import payloads
+from coordinator.fleet.tasks.losses import refuses_losses
 from tests.unit.worker_agent.sdk.test_replay import crash_once, retried, run, serve
 from tests.unit.worker_agent.sdk.test_step_values import returning
 from worker_agent import App, Context, Step

@@ -9,7 +9,7 @@ import pytest
 from coordinator.common.config.sdk import LlmSettings, PriceSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.usage import Usage
-from coordinator.features.tasks.model_calls import ModelCall
+from coordinator.fleet.tasks.model_calls import ModelCall
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.metering.call import ModelRequest, ModelResponse
 from worker_agent.runtime.metering.prices import Prices

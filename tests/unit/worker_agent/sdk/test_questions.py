@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coordinator.features.tasks.waits import new_answer
+from coordinator.fleet.tasks.waits import new_answer
 from worker_agent import Adapter, App, Context, InvalidRequest, TaskFailed
 from worker_agent.testing import AppTester
 

@@ -19,7 +19,7 @@ import pytest
 from pydantic import BaseModel, ValidationError
 
 from coordinator.common.model.errors import InvalidRequest, TaskCancelled, TaskFailed
-from coordinator.features.tasks.client import _submission
+from coordinator.fleet.tasks.client import _submission
 from tests.support.drivers.turn import journal
 from worker_agent import App, BlockingContext, Context, Step, Throttled
 from worker_agent.common.protocol.requests import Append, StartStep

@@ -89,7 +89,7 @@ def router(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
     router.submit.return_value = SubmitOutcome(id="a")
     router.submit_many.return_value = [InvalidRequest("full"), SubmitOutcome(id="a")]
     router.wait.return_value = TaskInfo(state=TASK_STATE_SUCCEEDED, result='{"day": "2030-01-02", "ticket": "/w=="}')
-    monkeypatch.setattr("coordinator.features.tasks.router.TaskRouter", lambda *_: router)
+    monkeypatch.setattr("coordinator.fleet.tasks.router.TaskRouter", lambda *_: router)
     return router
 
 

@@ -20,7 +20,7 @@ from coordinator.common.model.errors import (
     TaskNotFound,
     TooManySignals,
 )
-from coordinator.features.tasks.waits import SIGNALS_MAX
+from coordinator.fleet.tasks.waits import SIGNALS_MAX
 from worker_agent import App, BlockingContext, Context, Step
 from worker_agent.common.protocol.requests import Wait
 from worker_agent.errors import NonDeterministic

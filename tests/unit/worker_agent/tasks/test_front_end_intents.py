@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1.thread_pb2 import OpenTurn, Thread, ThreadEvent
-from coordinator.features.tasks.waits import new_signal
+from coordinator.fleet.tasks.waits import new_signal
 from worker_agent.tasks.gateway.front_ends import ai_sdk, pages
 from worker_agent.tasks.gateway.front_ends.intents import (
     CANNOT_REWIND,

@@ -12,7 +12,7 @@ from aiohttp.test_utils import make_mocked_request
 
 from coordinator.common.model.errors import Overloaded, PayloadTooLarge, TooBusy
 from coordinator.common.runtime.http.connection import SEND_BUFFER_BYTES
-from coordinator.features.tasks.payloads import WIDE_TEXT_CHARS_MAX, plain_to_json
+from coordinator.fleet.tasks.payloads import WIDE_TEXT_CHARS_MAX, plain_to_json
 from tests.support.virtual_time import skipping_waits
 from worker_agent.tasks.gateway import blobs, bodies, usage
 from worker_agent.tasks.gateway.bodies import VALUES_MAX, check_parsable, count_values

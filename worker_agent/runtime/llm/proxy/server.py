@@ -18,7 +18,7 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.providers import ANTHROPIC
 from coordinator.common.runtime.shielding import shield
 from coordinator.common.runtime.threads import in_thread
-from coordinator.features.tasks.json_budget import JsonBudget, OverBudget
+from coordinator.fleet.tasks.json_budget import JsonBudget, OverBudget
 from worker_agent.common.sandbox.client import SandboxClient
 from worker_agent.errors import Throttled
 from worker_agent.runtime.blocking import BlockingView

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from coordinator.features.tasks.differences import INPUTS_MAX, Difference
+from coordinator.fleet.tasks.differences import INPUTS_MAX, Difference
 from worker_agent.runtime.replay.entries.identity import CallIdentity, differing_inputs
 from worker_agent.runtime.replay.entries.records import CallRecord
 

@@ -18,8 +18,8 @@ from typing import Any, NoReturn
 
 from pydantic_core import PydanticCustomError, ValidationError
 
-from coordinator.features.tasks.json_budget import OverBudget, limited
-from coordinator.features.tasks.payloads import to_json, to_plain
+from coordinator.fleet.tasks.json_budget import OverBudget, limited
+from coordinator.fleet.tasks.payloads import to_json, to_plain
 from worker_agent.runtime.values import http_errors
 from worker_agent.runtime.values.payloads import ANY_TYPE
 from worker_agent.runtime.values.shapes import Packed

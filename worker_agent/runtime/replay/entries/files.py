@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cached_property
 from typing import NoReturn, Protocol
 
-from coordinator.features.tasks.entry_details import FileChanges
+from coordinator.fleet.tasks.entry_details import FileChanges
 from worker_agent.runtime.replay.entries.identity import PATH_STAND_IN
 
 

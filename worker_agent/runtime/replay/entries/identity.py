@@ -18,9 +18,9 @@ from functools import lru_cache, partial
 from types import CodeType, FunctionType, MethodType, ModuleType, NoneType
 from typing import Any, NamedTuple
 
-from coordinator.features.tasks.entry_details import Role
-from coordinator.features.tasks.json_budget import OverBudget, limited
-from coordinator.features.tasks.payloads import to_plain
+from coordinator.fleet.tasks.entry_details import Role
+from coordinator.fleet.tasks.json_budget import OverBudget, limited
+from coordinator.fleet.tasks.payloads import to_plain
 from worker_agent.runtime.values.default_fields import find_default_fields, has_fields
 
 _ENCODER = json.JSONEncoder(sort_keys=True)

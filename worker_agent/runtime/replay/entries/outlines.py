@@ -13,7 +13,7 @@ import json
 from collections.abc import Container
 from typing import TypeVar
 
-from coordinator.features.tasks.differences import Difference
+from coordinator.fleet.tasks.differences import Difference
 from worker_agent.common.protocol.requests import Changes
 from worker_agent.errors import NonDeterministic
 from worker_agent.runtime.replay.entries.identity import digest

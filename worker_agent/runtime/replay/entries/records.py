@@ -38,7 +38,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from coordinator.features.tasks.entry_details import EntryDetails, FileChanges, RecordedRequest, Role, WakeCause
+from coordinator.fleet.tasks.entry_details import EntryDetails, FileChanges, RecordedRequest, Role, WakeCause
 from worker_agent.common.protocol.requests import Checkpoint, EntryKind, JournalEntry
 
 Logs: TypeAlias = dict[str, list[str]]

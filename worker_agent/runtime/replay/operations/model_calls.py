@@ -32,8 +32,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from coordinator.features.tasks.differences import Difference, difference_id
-from coordinator.features.tasks.entry_details import RecordedRequest
+from coordinator.fleet.tasks.differences import Difference, difference_id
+from coordinator.fleet.tasks.entry_details import RecordedRequest
 from worker_agent.common.protocol.requests import Invocation
 from worker_agent.errors import NonDeterministic
 from worker_agent.runtime.replay.entries.differences import ADVICE

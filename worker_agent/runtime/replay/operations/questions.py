@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TypedDict
 
-from coordinator.features.tasks.differences import Difference, difference_id
+from coordinator.fleet.tasks.differences import Difference, difference_id
 from worker_agent.common.protocol.requests import Invocation, Signal
 from worker_agent.errors import NonDeterministic
 from worker_agent.runtime.replay.entries.identity import digest

@@ -15,7 +15,7 @@ from functools import partial
 from typing import NamedTuple, Protocol
 
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.tasks.entry_details import WakeCause
+from coordinator.fleet.tasks.entry_details import WakeCause
 from worker_agent.common.protocol.requests import ForgetReads, JournalEntry, Now, Signal
 from worker_agent.runtime.replay.commits import Commits
 from worker_agent.runtime.replay.entries.identity import digest

@@ -17,8 +17,8 @@ from typing import Any
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX
-from coordinator.features.tasks.differences import Difference
-from coordinator.features.tasks.entry_details import Role
+from coordinator.fleet.tasks.differences import Difference
+from coordinator.fleet.tasks.entry_details import Role
 from worker_agent.common.protocol.requests import Checkpoint, JournalEntry, Runtime, StartStep
 from worker_agent.errors import NonDeterministic, Throttled
 from worker_agent.runtime.invoke import current_caller

@@ -7,7 +7,7 @@ from msgspec.structs import asdict
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, AttemptWrite, TaskAssignment
 from coordinator.common.model.errors import InvalidRequest, QuotaExceeded, Refused
-from coordinator.features.tasks import differences, model
+from coordinator.fleet.tasks import differences, model
 from worker_agent.common.protocol.commands import HandlerResult
 from worker_agent.common.protocol.requests import Invocation
 from worker_agent.errors import user_facing

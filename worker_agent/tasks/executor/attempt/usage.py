@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable
 
 from coordinator.common.model import Clock
-from coordinator.features.quotas.model import AMOUNT_MAX, MEASURED
+from coordinator.fleet.quotas.model import AMOUNT_MAX, MEASURED
 from worker_agent.cluster.telemetry.recorded import RecordedMetrics
 from worker_agent.tasks.quotas.rates import Rates
 

@@ -42,7 +42,7 @@ from coordinator.api.v1.dispatch_pb2 import (
 )
 from coordinator.common.model import Clock
 from coordinator.common.model.clock import LEASE_MARGIN
-from coordinator.features.tasks.model import BATCH_BYTES, BATCH_TASKS_MAX
+from coordinator.fleet.tasks.model import BATCH_BYTES, BATCH_TASKS_MAX
 from worker_agent.tasks.executor.owners.load_news import Urgency, urgency_of
 from worker_agent.tasks.executor.owners.slots import EXTRA_P0_SLOTS, Slots
 

@@ -31,7 +31,7 @@ from msgspec import Struct
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_UNSPECIFIED
 from coordinator.api.v1.dispatch_pb2 import PoolDemand, TaskAssignment
-from coordinator.features.tasks.model import Priority
+from coordinator.fleet.tasks.model import Priority
 
 DEMAND_S = 2.0
 """How long a dispatcher's request for slots lasts unless renewed. It is twice the longest renewal interval."""

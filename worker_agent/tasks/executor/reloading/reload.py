@@ -22,7 +22,7 @@ from coordinator.api.v1 import app_pb2
 from coordinator.api.v1.catalog_pb2 import RegisterAppRequest
 from coordinator.api.v1.release_pb2 import Deployment
 from coordinator.common.model.errors import ConfigError, CoordinatorError
-from coordinator.features.tasks.model import catalog_of
+from coordinator.fleet.tasks.model import catalog_of
 from worker_agent.common.protocol.channel import ChannelClosed
 from worker_agent.common.protocol.commands import CheckModels
 from worker_agent.tasks.executor.environment import AppEnvironment

@@ -22,9 +22,9 @@ from coordinator.apps.threads.calls import ThreadCalls
 from coordinator.apps.threads.model import PHONE_THREAD, channel_task
 from coordinator.common.model.errors import CoordinatorError, Forbidden
 from coordinator.common.runtime.http.listener import accept_websocket
-from coordinator.features.tasks.payloads import to_json
-from coordinator.features.tasks.router import TaskRouter, task_result
-from coordinator.features.tasks.waits import new_answer
+from coordinator.fleet.tasks.payloads import to_json
+from coordinator.fleet.tasks.router import TaskRouter, task_result
+from coordinator.fleet.tasks.waits import new_answer
 from worker_agent.common.protocol.webhooks import AdmittedCall
 from worker_agent.tasks.gateway.calls.dialogue import Action, Answer, Change, Dialogue, Post, ReportHeard, Speak, Stop
 

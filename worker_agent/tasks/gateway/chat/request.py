@@ -14,7 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.apps.threads.model import CALLER_MESSAGES, TOO_MANY_PARTS, has_too_many_parts
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.tasks.payloads import plain_to_json
+from coordinator.fleet.tasks.payloads import plain_to_json
 from worker_agent.tasks.gateway.bodies import FileSource, first_error, join_texts
 
 HINTS = frozenset(

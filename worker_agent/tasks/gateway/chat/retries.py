@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping
 
-from coordinator.features.tasks.edge.model import PROXY_KEY_PREFIX
+from coordinator.fleet.tasks.edge.model import PROXY_KEY_PREFIX
 from worker_agent.tasks.gateway.chat.request import InvalidParameter
 
 

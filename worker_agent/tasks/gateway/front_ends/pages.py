@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from coordinator.common.model.errors import PayloadTooLarge
-from coordinator.features.tasks.waits import SIGNAL_BYTES_MAX
+from coordinator.fleet.tasks.waits import SIGNAL_BYTES_MAX
 
 Json = dict[str, Any]
 

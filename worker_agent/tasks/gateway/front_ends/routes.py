@@ -22,7 +22,7 @@ from coordinator.common.model.errors import InvalidRequest, Overloaded, RefusalR
 from coordinator.features.auth.tokens.model import Token
 from coordinator.features.blobs.reference import Reference, parse_reference
 from coordinator.features.blobs.transfer import download_value
-from coordinator.features.tasks.model import find_definition
+from coordinator.fleet.tasks.model import find_definition
 from worker_agent.tasks.gateway import schema
 from worker_agent.tasks.gateway.bodies import FileSource
 from worker_agent.tasks.gateway.front_ends import ag_ui, ai_sdk, intents, pages

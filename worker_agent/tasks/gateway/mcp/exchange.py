@@ -42,8 +42,8 @@ from coordinator.common.runtime.shielding import shield
 from coordinator.features.auth.tokens.model import Token
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import load_value, store_value
-from coordinator.features.tasks.model import user_error
-from coordinator.features.tasks.router import TaskRouter
+from coordinator.fleet.tasks.model import user_error
+from coordinator.fleet.tasks.router import TaskRouter
 from worker_agent.tasks.gateway.blobs import read_limited
 from worker_agent.tasks.gateway.bodies import first_error
 from worker_agent.tasks.gateway.chat.text import describe_question

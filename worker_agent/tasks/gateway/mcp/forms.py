@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from coordinator.features.tasks.waits import parse_value
+from coordinator.fleet.tasks.waits import parse_value
 from worker_agent.common.json_schema import Schema, choices_of, options_of
 
 _FIELD_TYPES = ("string", "number", "integer", "boolean")

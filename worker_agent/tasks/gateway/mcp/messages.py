@@ -17,8 +17,8 @@ from pydantic import BaseModel
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
-from coordinator.features.tasks.model import FINAL_STATES, user_error
-from coordinator.features.tasks.waits import new_answer
+from coordinator.fleet.tasks.model import FINAL_STATES, user_error
+from coordinator.fleet.tasks.waits import new_answer
 from worker_agent.tasks.gateway.chat.text import describe_question
 from worker_agent.tasks.gateway.mcp import forms
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from coordinator.api.v1.dispatch_pb2 import AttemptReply, OutboxMessage
 from coordinator.common.model.errors import CoordinatorError, QueueFull
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.tasks.owner.attempts.permissions import Permissions
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.operations.inbox import Inbox

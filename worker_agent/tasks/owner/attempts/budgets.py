@@ -11,8 +11,8 @@ from itertools import islice
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptResult
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.features.tasks.notices import OVER_BUDGET, over_budget_text
-from coordinator.features.tasks.waits import WAIT_S_MAX
+from coordinator.fleet.tasks.notices import OVER_BUDGET, over_budget_text
+from coordinator.fleet.tasks.waits import WAIT_S_MAX
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.residents import Residents

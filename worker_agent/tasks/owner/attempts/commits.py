@@ -15,7 +15,7 @@ from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
 from coordinator.apps.schedules.model import ARGUMENTS_BYTES_MAX, check_name
 from coordinator.common.model.errors import Forbidden, InvalidRequest, PayloadTooLarge, Refused
 from coordinator.common.model.keys import SCHEDULE_PREFIX, check_user_id
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.cluster.state import read_sets
 from worker_agent.cluster.state.writes import Accept, Refuse
 from worker_agent.tasks.owner import admission

@@ -11,8 +11,8 @@ from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.model.scope import Scope
 from coordinator.features.blobs.reference import is_file_key
-from coordinator.features.tasks import model
-from coordinator.features.tasks.ownership import require_cross_user
+from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.ownership import require_cross_user
 from worker_agent.tasks.owner import admission, lifecycle
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.outbox import addressee

@@ -21,7 +21,7 @@ from coordinator.common.model.errors import (
 from coordinator.common.model.keys import SCHEDULE_PREFIX
 from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.grpc.errors import encode_error
-from coordinator.features.tasks.waits import USER, check_signal_form, set_sender
+from coordinator.fleet.tasks.waits import USER, check_signal_form, set_sender
 from worker_agent.cluster.state import writes
 from worker_agent.cluster.state.limits import HOW_TO_FREE, Refusals
 from worker_agent.tasks.owner import browser_profiles

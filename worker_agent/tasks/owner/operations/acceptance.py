@@ -7,7 +7,7 @@ from itertools import islice
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused, UserErased, UserSuspended
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.cluster.state.generation import being_erased
 from worker_agent.tasks.dispatcher import deadlines
 from worker_agent.tasks.dispatcher.entries import QueueEntry

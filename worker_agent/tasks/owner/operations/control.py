@@ -11,8 +11,8 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task, TaskSignal
 from coordinator.common.model.errors import Forbidden, InvalidRequest, RefusalReason, Refused, TaskFinished
 from coordinator.common.model.keys import SYSTEM_USER
-from coordinator.features.tasks import differences, model
-from coordinator.features.tasks.waits import check_room, is_awaited
+from coordinator.fleet.tasks import differences, model
+from coordinator.fleet.tasks.waits import check_room, is_awaited
 from worker_agent.tasks.dispatcher.obstacles import ended_attempts
 from worker_agent.tasks.owner import admission, lifecycle, questions
 from worker_agent.tasks.owner.context import OwnerContext

@@ -14,7 +14,7 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.common.model.errors import Forbidden, InvalidRequest
 from coordinator.common.model.keys import SYSTEM_USER
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.tasks.owner import admission, lifecycle
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.operations.propagation import Propagation

@@ -11,7 +11,7 @@ from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, UserErased
 from coordinator.common.model.keys import SYSTEM_USER
 from coordinator.common.runtime.grpc.errors import encode_error
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.cluster.state.generation import being_erased
 from worker_agent.tasks.owner.operations.acceptance import Acceptance
 from worker_agent.tasks.owner.operations.control import Control

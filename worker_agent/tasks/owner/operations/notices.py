@@ -9,7 +9,7 @@ Invariant: a turn gets at most one such message, because `TurnRow.has_notice` is
 from __future__ import annotations
 
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.features.tasks.notices import channel_notice_text
+from coordinator.fleet.tasks.notices import channel_notice_text
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.reading.reasons import Reasons
 from worker_agent.tasks.owner.store.live import LiveTask

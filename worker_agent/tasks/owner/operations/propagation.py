@@ -14,7 +14,7 @@ from coordinator.api.v1.dispatch_pb2 import OutboxMessage
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.clock import Clock
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.outbox import Outbox
 from worker_agent.tasks.owner.queueing.placement import Placement

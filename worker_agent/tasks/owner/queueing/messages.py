@@ -15,7 +15,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptNotice, TakeRequest
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.features.blobs.reference import split_reference
-from coordinator.features.tasks.model import INTERRUPTIONS_MAX, TAKEN_MAX
+from coordinator.fleet.tasks.model import INTERRUPTIONS_MAX, TAKEN_MAX
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.machine import Dispatcher
 from worker_agent.tasks.owner import lifecycle

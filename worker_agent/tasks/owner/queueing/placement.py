@@ -16,7 +16,7 @@ from collections.abc import Callable
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P1, TaskPriority
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.context import OwnerContext

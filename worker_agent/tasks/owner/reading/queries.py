@@ -11,8 +11,8 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import JournalEntry, ReadJournalResponse, Task, TaskQuestion, TaskSubmission
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound
 from coordinator.common.model.scope import Scope
-from coordinator.features.tasks import model
-from coordinator.features.tasks.children import ENTRY_PREFIX, Child
+from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.children import ENTRY_PREFIX, Child
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner import lifecycle, questions
 from worker_agent.tasks.owner.context import OwnerContext

@@ -13,8 +13,8 @@ from itertools import islice
 from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import Task, WakeCondition
-from coordinator.features.tasks import differences
-from coordinator.features.tasks.notices import NoticeKind, notice_text
+from coordinator.fleet.tasks import differences
+from coordinator.fleet.tasks.notices import NoticeKind, notice_text
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.obstacles import cause_of
 from worker_agent.tasks.dispatcher.reasons import why_not_started

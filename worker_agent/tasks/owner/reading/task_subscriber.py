@@ -14,7 +14,7 @@ from coordinator.common.model.clock import Clock
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.common.runtime.heap import weakly
-from coordinator.features.tasks.model import FINAL_STATES
+from coordinator.fleet.tasks.model import FINAL_STATES
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.outbox import Outbox
 from worker_agent.tasks.owner.reading.output import OutputCursor

@@ -12,8 +12,8 @@ from typing import NamedTuple
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.config.sections.tasks import TaskSettings
-from coordinator.features.tasks.model import FINAL_STATES, NEVER_MS
-from coordinator.features.tasks.notices import OVER_BUDGET
+from coordinator.fleet.tasks.model import FINAL_STATES, NEVER_MS
+from coordinator.fleet.tasks.notices import OVER_BUDGET
 from worker_agent.tasks.dispatcher.counts import UNADMITTED, RestingKey
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.store.rows import INDEX, index_key

@@ -11,7 +11,7 @@ from __future__ import annotations
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model.errors import TaskNotFound
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from worker_agent.tasks.dispatcher.counts import DELAYED, UNADMITTED, RestingKey
 from worker_agent.tasks.dispatcher.entries import Source
 from worker_agent.tasks.owner import lifecycle

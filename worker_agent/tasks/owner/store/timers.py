@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.common.model.keys import TIMER_PREFIX
-from coordinator.features.tasks.model import NEVER_MS
+from coordinator.fleet.tasks.model import NEVER_MS
 from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.owner.store.live import LiveTask

@@ -14,7 +14,7 @@ from coordinator.api.v1.thread_pb2 import ThreadEvent, TurnRow, TurnUsage
 from coordinator.apps.threads import model
 from coordinator.common.model.clock import Clock
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
-from coordinator.features.tasks.waits import WAITS_MAX
+from coordinator.fleet.tasks.waits import WAITS_MAX
 from worker_agent.tasks.owner import questions
 from worker_agent.tasks.owner.drafts import Draft
 from worker_agent.tasks.owner.store.live import OwnerAttempt

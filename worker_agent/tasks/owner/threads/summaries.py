@@ -17,7 +17,7 @@ from coordinator.apps.threads import model
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.runtime.backoff import backoff_s
-from coordinator.features.tasks.model import FINAL_STATES, summary_task_name
+from coordinator.fleet.tasks.model import FINAL_STATES, summary_task_name
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.outbox import Outbox

@@ -20,8 +20,8 @@ from coordinator.apps.threads.controls import ControlKind
 from coordinator.apps.threads.spans import Coverage
 from coordinator.common.model.errors import Overloaded, QueueFull
 from coordinator.features.blobs.reference import parse_reference
-from coordinator.features.tasks.entry_details import EntryDetails
-from coordinator.features.tasks.model import chat_error, state_name
+from coordinator.fleet.tasks.entry_details import EntryDetails
+from coordinator.fleet.tasks.model import chat_error, state_name
 from worker_agent.cluster.state.writes import Accept, Refuse
 from worker_agent.tasks.owner import drafts
 from worker_agent.tasks.owner.drafts import Draft

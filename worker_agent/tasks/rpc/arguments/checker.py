@@ -20,7 +20,7 @@ from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.tls import audit
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, VALUE_BYTES_MAX, split_reference
 from coordinator.features.blobs.remote import RemoteBlobs
-from coordinator.features.tasks.schemas import compile_schema
+from coordinator.fleet.tasks.schemas import compile_schema
 from worker_agent.common.argument_cost import TOO_COSTLY, is_cheap
 from worker_agent.common.fair_lock import FairLock
 from worker_agent.tasks.owner.admission import submitted_definition

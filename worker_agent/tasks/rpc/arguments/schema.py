@@ -18,8 +18,8 @@ from typing import NamedTuple, NoReturn
 from coordinator.common.model.errors import CorruptData
 from coordinator.features.blobs.reference import Reference
 from coordinator.features.blobs.transfer import decompress
-from coordinator.features.tasks.schemas import compile_schema
-from coordinator.features.tasks.unset_fields import UNSET_FIELDS
+from coordinator.fleet.tasks.schemas import compile_schema
+from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS
 
 PROBLEM_CHARS_MAX = 300
 NICENESS = 5

@@ -14,7 +14,7 @@ from coordinator.apps.deployments.rehearsal.dependents import find_dependents
 from coordinator.apps.schedules.counts import PAGE_SCHEDULES
 from coordinator.common.console.session import Session
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.features.tasks.model import catalog_of
+from coordinator.fleet.tasks.model import catalog_of
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster, start_all

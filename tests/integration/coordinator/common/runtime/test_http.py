@@ -164,9 +164,11 @@ def logging_to(settings: LoggingSettings) -> Iterator[io.StringIO]:
 def test_text_logs_carry_time_level_daemon_and_cause() -> None:
     """A text line has the time, level, daemon, logger, message and cause."""
     with logging_to(LoggingSettings()) as stream:
-        logging.getLogger("worker_agent.agent").info("launch %s ended", "loop_01", extra={"cause": "cron/loop_01/7"})
+        logging.getLogger("worker_agent.daemon.agent").info(
+            "launch %s ended", "loop_01", extra={"cause": "cron/loop_01/7"}
+        )
     time, rest = stream.getvalue().split(" ", 1)
-    assert rest == "INFO    w1 worker_agent.agent: launch loop_01 ended cause=cron/loop_01/7\n"
+    assert rest == "INFO    w1 worker_agent.daemon.agent: launch loop_01 ended cause=cron/loop_01/7\n"
     assert len(time) == len("2026-01-05T10:30:00.123Z")
     assert time.endswith("Z")
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.tasks.client import TaskHandle
+from coordinator.fleet.tasks.client import TaskHandle
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.apps.whole_agents import RECEIPT

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from coordinator.client import TaskFailed
-from coordinator.features.tasks.client import TaskHandle
+from coordinator.fleet.tasks.client import TaskHandle
 from tests.integration.worker_agent.sdk.llm.shop import Shop, await_waiting, open_shop
 from tests.support.app_cluster import start_all
 from tests.support.waiting import WAIT_S, wait_until

@@ -11,7 +11,7 @@ import requests
 from openai import OpenAI, RateLimitError
 
 from coordinator.client import TaskCancelled
-from coordinator.features.tasks.notices import DEFAULTS
+from coordinator.fleet.tasks.notices import DEFAULTS
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address

@@ -14,7 +14,7 @@ from pydantic import TypeAdapter
 from coordinator.apps.threads.controls import ANSWER_NEEDS_BUTTON, STOPPED
 from coordinator.common.config.sections.tasks import PoolSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.features.tasks.notices import FAILED_TEXT
+from coordinator.fleet.tasks.notices import FAILED_TEXT
 from tests.support.front_ends import Tab, install_clients, node_clients
 from tests.support.images import PNG, PNG_BASE64, PNG_URL
 from tests.support.samples import block

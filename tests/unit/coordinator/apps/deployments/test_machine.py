@@ -5,7 +5,7 @@ import pytest
 from coordinator.api.v1.release_pb2 import AddRelease, Release
 from coordinator.apps.deployments.machine import current_release, history_of
 from coordinator.common.model import WallMs
-from coordinator.features.tasks.catalog import RELEASE_NUMBERS
+from coordinator.fleet.tasks.catalog import RELEASE_NUMBERS
 from tests.support.drivers.machine import MachineDriver
 
 APP = "shop:app"

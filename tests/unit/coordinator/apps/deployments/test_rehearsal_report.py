@@ -10,7 +10,7 @@ from coordinator.api.v1.task_pb2 import AttemptInfo, JournalEntry, TaskInfo
 from coordinator.apps.deployments.rehearsal import sample
 from coordinator.apps.deployments.rehearsal.job import Outcome, Verdict
 from coordinator.apps.deployments.rehearsal.report import Group, Report, add_verdicts, report_text
-from coordinator.features.tasks.differences import Difference
+from coordinator.fleet.tasks.differences import Difference
 
 DIFFERENCE = Difference(summary="step 'pay' differs from the recorded call in: amount", location="shop.py:9")
 

@@ -11,7 +11,7 @@ import pytest
 from coordinator.api.v1 import types_pb2
 from coordinator.api.v1.provisioning_types_pb2 import INSTANCE_PHASE_READY, INSTANCE_REASON_SCALE_IN
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.features.scaling.provisioning.machine import MANAGED_INSTANCES, get_pool
+from coordinator.fleet.scaling.provisioning.machine import MANAGED_INSTANCES, get_pool
 from tests.support.drivers.machine import MachineDriver
 
 JOB = {"id": "tick", "schedule": "* * * * *", "command": {"argv": ["true"]}, "overlap": types_pb2.OVERLAP_POLICY_SKIP}

@@ -13,7 +13,7 @@ from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import Forbidden
 from coordinator.features.auth.enrolment.worker_config import worker_config
-from coordinator.features.tasks.ownership import require_names
+from coordinator.fleet.tasks.ownership import require_names
 from tests.support.fakes.grants import make_grants
 
 

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from coordinator.api.v1.dispatch_pb2 import PoolDemand
-from coordinator.features.tasks.balancing.algorithms import ALGORITHMS
+from coordinator.fleet.tasks.balancing.algorithms import ALGORITHMS
 from tests.support.drivers.owner import Fleet
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.dispatcher.routing import CANDIDATES_MAX

@@ -8,9 +8,9 @@ from collections import Counter
 import pytest
 
 from coordinator.api.v1.task_pb2 import GetPoolStatsResponse
-from coordinator.features.quotas.policy import TIERS
-from coordinator.features.tasks.model import CLASSES, parse_priority
-from coordinator.features.tasks.summary import summarize_pools
+from coordinator.fleet.quotas.policy import TIERS
+from coordinator.fleet.tasks.model import CLASSES, parse_priority
+from coordinator.fleet.tasks.summary import summarize_pools
 from tests.support.drivers.owner import Fleet
 from worker_agent.tasks.owner.lifecycle import EXPIRED, WAITING
 

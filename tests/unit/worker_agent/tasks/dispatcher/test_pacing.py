@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1.task_pb2 import TaskSubmission
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from tests.support.drivers.owner import CATALOG, POOL, Fleet
 from tests.support.fakes.grants import KEYS
 from worker_agent.tasks.dispatcher.context import YIELD_S

@@ -13,7 +13,7 @@ from coordinator.api.v1.session_pb2 import Heartbeat, LeaseGrant
 from coordinator.common.model import Node, NodeState
 from coordinator.common.model.errors import QueueFull
 from coordinator.core.machine.state import State
-from coordinator.features.tasks.usage import SharedUsage
+from coordinator.fleet.tasks.usage import SharedUsage
 from tests.support.drivers.owner import Fleet
 
 STATE = State(nodes=Map({name: Node(name, state=NodeState.ACTIVE) for name in ("s0", "s1", "s2")}))

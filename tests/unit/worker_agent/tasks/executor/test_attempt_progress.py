@@ -7,7 +7,7 @@ import pytest
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model.clock import ManualClock
-from coordinator.features.tasks.model import DEFAULT_PRIORITY
+from coordinator.fleet.tasks.model import DEFAULT_PRIORITY
 from worker_agent.common.protocol.requests import ForgetReads
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.attempt.reporter import PROGRESS_REPORT_S

@@ -9,7 +9,7 @@ from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import GrantExpired, TaskCancelled
-from coordinator.features.tasks.model import DEFAULT_PRIORITY
+from coordinator.fleet.tasks.model import DEFAULT_PRIORITY
 from worker_agent.common.protocol.requests import CacheInvalidate, Now
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.owners.holder import Held

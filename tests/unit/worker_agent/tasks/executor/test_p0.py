@@ -9,7 +9,7 @@ import pytest
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P1 as P1
 from coordinator.api.v1.dispatch_pb2 import PoolDemand, TaskAssignment
-from coordinator.features.tasks.model import Priority
+from coordinator.fleet.tasks.model import Priority
 from worker_agent.tasks.executor.attempt.permits import AttemptPermits
 from worker_agent.tasks.executor.owners.slots import AGEING_ALLOTMENTS, Slots
 from worker_agent.tasks.executor.permits import Claimant, Permits

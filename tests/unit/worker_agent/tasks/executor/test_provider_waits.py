@@ -7,7 +7,7 @@ from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.clock import ManualClock
-from coordinator.features.tasks.model import DEFAULT_PRIORITY
+from coordinator.fleet.tasks.model import DEFAULT_PRIORITY
 from worker_agent.common.protocol.commands import PoolNeeds
 from worker_agent.common.protocol.requests import AwaitProvider, EndProviderWait
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt

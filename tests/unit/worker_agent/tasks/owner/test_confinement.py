@@ -11,7 +11,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptMessage, InstanceFrame
 from coordinator.apps.schedules.model import define
 from coordinator.common.model.errors import Forbidden, InvalidRequest, TaskNotFound
 from coordinator.common.model.keys import GENERATION_KEY, SCHEDULE_STATUS_PREFIX
-from coordinator.features.tasks.waits import new_signal
+from coordinator.fleet.tasks.waits import new_signal
 from tests.support.drivers.owner import Attempt, Fleet
 from worker_agent.tasks.owner.store.rows import LIVE, TOTALS
 

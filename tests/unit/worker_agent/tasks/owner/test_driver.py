@@ -9,7 +9,7 @@ import pytest
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.common.model import key_hash
 from coordinator.common.model.errors import CorruptData, NotPrimary, OutcomeUnknown, TooFewReplicas
-from coordinator.features.tasks import model
+from coordinator.fleet.tasks import model
 from tests.support.drivers.owner import Fleet
 from tests.support.fakes.grants import KEYS
 from tests.support.fakes.state import Rows

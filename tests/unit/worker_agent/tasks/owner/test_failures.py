@@ -16,7 +16,7 @@ from coordinator.api.v1.task_pb2 import (
 )
 from coordinator.common.model.errors import Refused
 from coordinator.common.model.scope import Scope
-from coordinator.features.tasks import differences
+from coordinator.fleet.tasks import differences
 from tests.support.drivers.owner import DAY_S, POOL, Fleet
 from worker_agent.tasks.owner import views
 from worker_agent.tasks.owner.lifecycle import RUNNING, WAITING

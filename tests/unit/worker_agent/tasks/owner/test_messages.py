@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.features.tasks.model import INTERRUPTIONS_MAX, ON_BUSY
+from coordinator.fleet.tasks.model import INTERRUPTIONS_MAX, ON_BUSY
 from tests.support.drivers.owner import DAY_S, Fleet
 from worker_agent.tasks.owner.queueing.messages import UNSTORED_OUTPUTS_MAX
 

@@ -11,8 +11,8 @@ from coordinator.api.v1.dispatch_pb2 import THROTTLE_SCOPE_USER
 from coordinator.api.v1.task_pb2 import TASK_STATE_FAILED, Task, TaskOutput, TaskUpdate, ThreadCursor
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.scope import Scope
-from coordinator.features.tasks import model
-from coordinator.features.tasks.notices import DEFAULTS
+from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.notices import DEFAULTS
 from tests.support.drivers.owner import POOL, Attempt, Fleet
 from tests.unit.worker_agent.tasks.owner.test_retention import listed
 from worker_agent import App

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1.task_pb2 import JournalEntry, TaskOutput, TaskUpdate
-from coordinator.features.tasks.model import state_name
+from coordinator.fleet.tasks.model import state_name
 from tests.support.drivers.owner import Fleet
 
 

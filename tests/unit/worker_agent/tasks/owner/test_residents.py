@@ -12,7 +12,7 @@ from coordinator.api.v1.resident_pb2 import ResidentInfo
 from coordinator.api.v1.task_pb2 import ListResidentsRequest, ListResidentsResponse, RunResidentCommandRequest
 from coordinator.common.model.errors import Refused
 from coordinator.features.blobs.reference import RESIDENT_PREFIX
-from coordinator.features.tasks.model import RESIDENT_FULL
+from coordinator.fleet.tasks.model import RESIDENT_FULL
 from tests.support.drivers.owner import DAY_S, NAMES, POOL, Attempt, Fleet
 from tests.unit.worker_agent.tasks.owner.test_suspension import suspend
 from worker_agent.tasks.owner import resident_admin, residents

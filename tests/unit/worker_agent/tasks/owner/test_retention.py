@@ -139,7 +139,7 @@ def test_dead_letters_are_counted_listed_and_redriven(fleet: Fleet) -> None:
 
 def test_a_period_finds_tasks_behind_any_number_of_newer_ones(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     """It goes by the time of submission, also for a task that finished after the period or is still waiting."""
-    monkeypatch.setattr("coordinator.features.tasks.model.LIST_TASKS_MAX", 3)
+    monkeypatch.setattr("coordinator.fleet.tasks.model.LIST_TASKS_MAX", 3)
     ids, start_ms = [], fleet.clock.wall_ms()
     fleet.attach()
     for number in range(12):

@@ -15,7 +15,7 @@ from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import InvalidRequest, Refused, TaskFinished
 from coordinator.common.model.keys import THREAD_PREFIX
 from coordinator.common.model.scope import Scope
-from coordinator.features.tasks.waits import new_answer
+from coordinator.fleet.tasks.waits import new_answer
 from tests.support.drivers.owner import Attempt, Fleet, run
 from worker_agent.tasks.owner.lifecycle import ATTEMPTS_KEPT
 from worker_agent.tasks.owner.machine import Owner

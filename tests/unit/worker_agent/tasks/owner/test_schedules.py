@@ -14,7 +14,7 @@ from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.apps.schedules.model import define, time_after
 from coordinator.common.model.errors import InvalidArguments, QueueFull, Refused
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULES_MAX, TIMER_PREFIX
-from coordinator.features.tasks.model import CLASSES, parse_priority
+from coordinator.fleet.tasks.model import CLASSES, parse_priority
 from tests.support.drivers.owner import DAY_S, Fleet
 from tests.unit.worker_agent.tasks.owner.test_retention import listed
 from worker_agent.tasks.owner.machine import Owner

@@ -17,7 +17,7 @@ from coordinator.apps.threads.drafts import Drafts
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import QueueFull
 from coordinator.common.model.scope import Scope
-from coordinator.features.tasks.notices import DEFAULTS
+from coordinator.fleet.tasks.notices import DEFAULTS
 from tests.support.drivers.owner import Fleet
 from worker_agent.cluster.state.writes import encode_record
 from worker_agent.tasks.owner.machine import Owner

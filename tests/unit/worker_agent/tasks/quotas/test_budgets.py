@@ -10,10 +10,10 @@ from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.common.metrics.registry import Subject
 from coordinator.common.metrics.samples import Sample
 from coordinator.common.model.usage import Usage
-from coordinator.features.monitoring.alerts.observation import observe
-from coordinator.features.monitoring.alerts.problems import alert_problems
-from coordinator.features.monitoring.alerts.rules import BUILT_IN
-from tests.unit.coordinator.features.monitoring.test_monitor import Leader
+from coordinator.fleet.monitoring.alerts.observation import observe
+from coordinator.fleet.monitoring.alerts.problems import alert_problems
+from coordinator.fleet.monitoring.alerts.rules import BUILT_IN
+from tests.unit.coordinator.fleet.monitoring.test_monitor import Leader
 from tests.unit.worker_agent.tasks.quotas.test_ledger import Driver
 from worker_agent.tasks.quotas.budgets import IDLE_MS, REFUSAL_MS
 from worker_agent.tasks.quotas.history import DAY_MS

@@ -16,7 +16,7 @@ from coordinator.api.v1.quota_pb2 import (
 )
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.usage import Usage
-from coordinator.features.quotas.model import OPERATIONS_MAX, TTL_S_MAX
+from coordinator.fleet.quotas.model import OPERATIONS_MAX, TTL_S_MAX
 from tests.unit.worker_agent.tasks.quotas.test_budgets import levels, measure
 from tests.unit.worker_agent.tasks.quotas.test_ledger import Driver
 from worker_agent.tasks.quotas.corrections import check_reset

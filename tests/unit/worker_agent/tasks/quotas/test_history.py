@@ -11,7 +11,7 @@ import pytest
 from coordinator.api.v1.quota_pb2 import GetUsageHistoryRequest, ModelUsage, QuotaDecision, RenewQuota, SettleQuota
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.usage import Usage
-from coordinator.features.quotas.usage import ERASED_USER, UsageTotal
+from coordinator.fleet.quotas.usage import ERASED_USER, UsageTotal
 from tests.unit.worker_agent.tasks.quotas.test_ledger import Driver
 from worker_agent.tasks.quotas import history
 from worker_agent.tasks.quotas.history import DAY_MS

@@ -21,8 +21,8 @@ from coordinator.api.v1.quota_pb2 import (
     SettleQuota,
 )
 from coordinator.common.model.usage import Usage
-from coordinator.features.quotas.model import TOP_USERS_MAX
-from coordinator.features.quotas.policy import QuotaRules, Rule, Subject
+from coordinator.fleet.quotas.model import TOP_USERS_MAX
+from coordinator.fleet.quotas.policy import QuotaRules, Rule, Subject
 from worker_agent.tasks.quotas.account import Account
 from worker_agent.tasks.quotas.history import DAY_MS
 from worker_agent.tasks.quotas.ledger import ACCOUNTS, STATE, Ledger, LedgerRequest

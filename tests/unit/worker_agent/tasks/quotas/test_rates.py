@@ -7,7 +7,7 @@ import pytest
 
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
 from coordinator.common.model.errors import QuotaExceeded, Unreachable
-from coordinator.features.quotas.policy import QuotaRules
+from coordinator.fleet.quotas.policy import QuotaRules
 from worker_agent.tasks.executor.waiting import EXTENSION_S_MAX, TimeLimit
 from worker_agent.tasks.quotas.buckets import Buckets
 from worker_agent.tasks.quotas.rates import UserRates

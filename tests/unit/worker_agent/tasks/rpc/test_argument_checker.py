@@ -15,7 +15,7 @@ from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition
 from coordinator.api.v1.task_pb2 import SubmitOutcome, SubmitTasksRequest, SubmitTasksResponse, TaskSubmission
 from coordinator.common.model import errors
 from coordinator.common.rpc.errors import error_of_detail
-from coordinator.features.tasks.router import TaskRouter
+from coordinator.fleet.tasks.router import TaskRouter
 from worker_agent.tasks.rpc.arguments import checker
 from worker_agent.tasks.rpc.arguments.checker import ArgumentChecker
 

@@ -10,7 +10,7 @@ from coordinator.api.v1.task_pb2 import TaskCredential, TaskSubmission
 from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model.errors import Forbidden, TaskNotFound, UserSuspended
 from coordinator.common.model.scope import Scope
-from coordinator.features.tasks.model import new_task_id, parse_priority
+from coordinator.fleet.tasks.model import new_task_id, parse_priority
 from tests.support.apps.users import app
 from tests.support.drivers.owner import POOL, Fleet
 from worker_agent.tasks.owner.admission import priority_of

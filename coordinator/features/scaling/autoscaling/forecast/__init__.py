@@ -1,5 +1,0 @@
-"""Load forecasts for predictive scaling."""
-
-from coordinator.features.scaling.autoscaling.forecast.forecaster import Forecast, Forecaster
-
-__all__ = ["Forecast", "Forecaster"]

@@ -1,0 +1,5 @@
+"""Load forecasts for predictive scaling."""
+
+from coordinator.fleet.scaling.autoscaling.forecast.forecaster import Forecast, Forecaster
+
+__all__ = ["Forecast", "Forecaster"]

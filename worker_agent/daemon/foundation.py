@@ -1,0 +1,206 @@
+"""The first part of a worker's start: what it needs to begin loading its app.
+
+Importing the app and its libraries takes most of a start, and happens in another process. This module therefore imports
+as little as it can. The rest of the daemon, from agent.py on, is imported while that process works.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from coordinator.apps.deployments.storage import ArchiveStorage
+from coordinator.client import AsyncClusterClient
+from coordinator.common.config.env_file import EnvironmentFile
+from coordinator.common.config.machine_share import MachineShare
+from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.model import SystemClock
+from coordinator.common.runtime.accounts import check_access
+from coordinator.common.runtime.data_format import DAEMON_FILES
+from coordinator.common.runtime.endpoints import worker_endpoints
+from coordinator.common.runtime.files import read_if_exists
+from coordinator.common.runtime.heap import without_garbage_collection
+from coordinator.common.runtime.lock import DirectoryLock
+from coordinator.common.runtime.threads import in_thread
+from coordinator.common.tls import certificates
+from coordinator.common.tls.credentials import daemon_credentials
+from worker_agent.cluster.context import ASSIGNMENT_FILE, WorkerContext, find_shard_workers
+from worker_agent.cluster.session.assignments import Stored, decode
+from worker_agent.cluster.session.cluster_clock import ClusterClock
+from worker_agent.cluster.session.contact import LeaderContact
+from worker_agent.common.link.client import Links
+from worker_agent.common.link.relay import Relays
+from worker_agent.common.process.confinement.plan import app_directory, plan_confinement, releases_directory
+from worker_agent.daemon.link_methods import LINK_METHODS
+from worker_agent.tasks.releases.store import ReleaseStore
+
+if TYPE_CHECKING:
+    from worker_agent.tasks.executor.executor import Executor
+
+LoadConfig = Callable[[Mapping[str, str]], ClusterConfig]
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Foundation:
+    """A worker that has locked its directory, and has begun to load its app."""
+
+    context: WorkerContext
+    client: AsyncClusterClient
+    archives: ArchiveStorage
+    releases: ReleaseStore
+    executor: Executor | None
+    """None if the worker runs no app."""
+    loading: asyncio.Task[None] | None
+    """Runs `Executor.load`."""
+
+    async def wait_until_loaded(self) -> None:
+        """Wait until the app has been imported, if there is one. Raises the errors of `Executor.load`."""
+        if self.loading is not None:
+            await self.loading
+
+
+@asynccontextmanager
+async def open_foundation(
+    config: ClusterConfig,
+    settings: WorkerSettings,
+    *,
+    share: MachineShare | None = None,
+    config_source: Path | None = None,
+    env_file: EnvironmentFile | None = None,
+    load_config: LoadConfig | None = None,
+) -> AsyncIterator[Foundation]:
+    """Lock the directory, connect, and begin to load the app. Raises CoordinatorError or OSError.
+
+    Args:
+        config_source: The file that the configuration came from.
+        load_config: Reads the configuration again, with the overrides in an environment.
+    """
+    async with AsyncExitStack() as stack:
+        context, client = await _open_context(stack, config, settings, share=share, config_source=config_source)
+        archives = ArchiveStorage(client.task_router.calls)
+        unpacked = releases_directory(config, settings.id)
+        is_confined = bool(context.confinement.options)
+        releases = ReleaseStore(context.directory, unpacked, archives.fetch, is_confined=is_confined)
+        stack.callback(releases.close)
+        executor = None
+        loading = None
+        if settings.app:
+            executor = _create_executor(context, client, releases, env_file=env_file, load_config=load_config)
+            stack.push_async_callback(executor.close)
+            loading = asyncio.create_task(executor.load())
+            stack.push_async_callback(_cancel, loading)
+        yield Foundation(
+            context=context, client=client, archives=archives, releases=releases, executor=executor, loading=loading
+        )
+
+
+def _check_access(config: ClusterConfig, worker_id: str) -> None:
+    """Check all of the worker's directories at once, so that one command repairs them. Raises WrongAccount."""
+    directory = Path(config.data_directory, worker_id)
+    apps = app_directory(config, worker_id)
+    releases = releases_directory(config, worker_id)
+    check_access(
+        {
+            directory: DAEMON_FILES,
+            apps.parent: [worker_id],
+            releases.parent: [worker_id, *(f"{worker_id}/{each}" for each in DAEMON_FILES)],
+        }
+    )
+
+
+async def _open_context(
+    stack: AsyncExitStack,
+    config: ClusterConfig,
+    settings: WorkerSettings,
+    *,
+    share: MachineShare | None,
+    config_source: Path | None,
+) -> tuple[WorkerContext, AsyncClusterClient]:
+    endpoints = await in_thread(worker_endpoints, settings, config.masters)
+    directory = Path(config.data_directory) / settings.id
+    await in_thread(_check_access, config, settings.id)
+    lock = DirectoryLock(directory)
+    await in_thread(lock.acquire)
+    stack.callback(lock.release)
+    stored = await in_thread(_read_assignment, directory / ASSIGNMENT_FILE)
+    credentials = daemon_credentials(config, certificates.Role.WORKER, settings.id)
+    confinement = await in_thread(plan_confinement, config, settings, config_source, app_directory(config, settings.id))
+    for gap in confinement.gaps:
+        _log.warning("%s", gap)
+
+    masters = [master.grpc_address for master in config.masters]
+    client = await stack.enter_async_context(AsyncClusterClient(masters, credentials=credentials))
+    client.master_connections.learn(stored.assignment.masters if stored else ())
+    client.task_router.catalog.instance_id = settings.id
+    links = Links(credentials, LINK_METHODS)
+    stack.push_async_callback(links.close)
+    session = config.session.for_worker(settings.stateless)
+    shard_workers = partial(find_shard_workers, client.task_router, session.heartbeat_s)
+    relays = Relays(links, shard_workers, client.worker_connections.retire)
+    stack.push_async_callback(relays.close)
+    client.worker_connections.use_links(links.channel, relays.grpc_address)
+
+    clock = SystemClock()
+    cluster_clock = ClusterClock(clock)
+    context = WorkerContext(
+        config=config,
+        settings=settings,
+        share=share,
+        endpoints=endpoints,
+        directory=directory,
+        stored=stored,
+        credentials=credentials,
+        confinement=confinement,
+        clock=clock,
+        cluster_clock=cluster_clock,
+        contact=LeaderContact(cluster_clock, session.suspect_s),
+        masters=client.master_connections,
+        workers=client.worker_connections,
+        router=client.task_router,
+        links=links,
+        relays=relays,
+    )
+    return context, client
+
+
+def _read_assignment(path: Path) -> Stored | None:
+    content = read_if_exists(path)
+    return None if content is None else decode(content, str(path))
+
+
+def _create_executor(
+    context: WorkerContext,
+    client: AsyncClusterClient,
+    releases: ReleaseStore,
+    *,
+    env_file: EnvironmentFile | None,
+    load_config: LoadConfig | None,
+) -> Executor:
+    with without_garbage_collection():
+        from worker_agent.tasks.executor.executor import Executor  # A worker without an app does not need it.
+
+    return Executor(
+        context.config,
+        context.settings,
+        client,
+        context.cluster_clock,
+        constraints=context.credentials.loaded.leaf.constraints if context.credentials else None,
+        confinement=context.confinement,
+        store=releases,
+        was_connected_at=context.contact.was_connected_at,
+        env_file=env_file,
+        load_config=load_config,
+    )
+
+
+async def _cancel(task: asyncio.Task[None]) -> None:
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
