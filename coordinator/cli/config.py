@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from coordinator.api.v1.backup_pb2 import BackupDestination
+from coordinator.client import ClusterClient
 from coordinator.common.config.loader import MissingConfigFile, find_daemon_config, load, read_text
 from coordinator.common.config.sections.scaling import ShardScalingSettings, describe_unknown_pool
 from coordinator.common.config.settings import ClusterConfig
@@ -22,7 +23,6 @@ from coordinator.features.backups.client import BackupsClient
 from coordinator.features.policy.client import ClusterPolicy, PolicyClient
 from coordinator.features.policy.difference import TableChange, compare, tables_of
 from coordinator.features.policy.model import BackupSchedule, Policy, parse_policy
-from coordinator.fleet.scaling.autoscaling.client import ScalingClient
 from coordinator.local.app import inspect_app
 from coordinator.local.errors import LocalError
 
@@ -144,7 +144,7 @@ def apply(session: Session, file: Path | None, dry_run: bool, prune: bool) -> No
     text = read_text(file)
     wanted = parse_policy(text, str(file), environment=os.environ)
 
-    pool_errors = session.client(ScalingClient).check_pools(list(wanted.pools))
+    pool_errors = session.client(ClusterClient).scaling.check_pools(list(wanted.pools))
     if pool_errors:
         raise ConfigError([f"{file}: {error}" for error in pool_errors])
 

@@ -31,10 +31,10 @@ from coordinator.common.model.errors import ConfigError, Expired, Forbidden
 from coordinator.common.rpc.locator import quickstart_config, state_directory
 from coordinator.common.runtime.accounts import check_access, check_owner
 from coordinator.common.runtime.data_format import check_format
+from coordinator.common.runtime.processes import is_alive
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.constraints import require_value
 from coordinator.common.tls.credentials import PLAINTEXT, daemon_credentials
-from coordinator.fleet.scaling.provisioning.provisioners.local import is_alive
 from coordinator.local.app import inspect_app
 from coordinator.local.consul_agent import consul_get, consul_put
 from coordinator.local.daemons import last_line

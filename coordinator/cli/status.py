@@ -14,14 +14,14 @@ from coordinator.cli.diagnosis.output import show_findings
 from coordinator.cli.diagnosis.report import build_report, write_report
 from coordinator.cli.diagnosis.survey import take_survey
 from coordinator.cli.masters import masters_table
-from coordinator.client import ClusterClient
+from coordinator.client import ClusterClient, PoolSummary
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import RunnableGroup, Session, pass_session
 from coordinator.common.console.table import facts, paragraph
 from coordinator.common.model.errors import CoordinatorError, Expired, NoLeader, NotLeader, Overloaded
+from coordinator.common.model.findings import describe_incomplete
 from coordinator.common.model.formatting import format_names
-from coordinator.fleet.tasks.summary import PoolSummary, describe_incomplete
 
 NOTABLE_UTILIZATION_PERCENT = 70
 

@@ -82,6 +82,7 @@ from coordinator.fleet.tasks.client import AsyncTaskHandle, TaskHandle, TaskOpti
 from coordinator.fleet.tasks.functions import TaskFunction
 from coordinator.fleet.tasks.history import LogLine, Retraction, Step
 from coordinator.fleet.tasks.model_calls import ModelCall
+from coordinator.fleet.tasks.summary import PoolSummary, QueueSummary
 
 __all__ = [
     "Append",
@@ -115,8 +116,10 @@ __all__ = [
     "Overloaded",
     "Page",
     "PayloadTooLarge",
+    "PoolSummary",
     "Put",
     "QueueFull",
+    "QueueSummary",
     "QuotaExceeded",
     "QuotaTooSmall",
     "Read",

@@ -89,6 +89,7 @@ class AsyncClusterClient(AsyncAdminClient):
         self.master_connections = connection.masters
         """For the components of a daemon, which share these connections."""
         self.worker_connections = connection.workers
+        self.state_calls = connection.state_calls
 
     async def close(self) -> None:
         """Close all connections. Calls in progress fail."""

@@ -194,6 +194,7 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature(
         "schedules",
+        control="coordinator.apps.schedules.loop_jobs:PART",
         roles="coordinator.apps.schedules.roles:ROLES",
         commands=(
             CliCommand(
@@ -310,6 +311,11 @@ FEATURES: tuple[Feature, ...] = (
         ),
     ),
 )
+
+TASK_LAYER = "worker_agent.tasks.foundation:open_task_layer"
+"""What runs tasks on a worker's shards. See `worker_agent.cluster.task_layer`."""
+DEPLOYED_LLM = "coordinator.apps.deployments.restoring:deployed_llm"
+"""The function that finds the [llm] of a restored machine in its backup."""
 
 
 def resolve(target: str) -> Any:

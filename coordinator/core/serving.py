@@ -14,7 +14,8 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from grpc import aio
 from prometheus_client import CollectorRegistry
 
-from coordinator.api.v1 import cluster_pb2, command_pb2, session_pb2
+from coordinator.api.v1 import cluster_pb2, command_pb2, session_pb2, types_pb2
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.config.machine_files import MachineFiles
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.feature_list import load_parts
@@ -184,10 +185,17 @@ class ServerPart:
     """I/O that only the leader does. Cancelled when its term ends; an uncaught exception stops the master."""
     heartbeat_observers: Sequence[Callable[[Master], Callable[[str, session_pb2.Heartbeat], None]]] = ()
     """Each returns a function that the leader calls with the worker id and message of every heartbeat."""
+    grant_fillers: Sequence[Callable[[Master], Callable[[session_pb2.LeaseGrant, State, str], None]]] = ()
+    """Each returns a function that adds to the lease grant of the worker with this id, just before it is sent."""
     cache_digests: Mapping[str, Callable[[Master, State, str], bytes]] = field(default_factory=dict)
     """Each returns the digest of what the worker with this id caches (rpc/digests.py). Called per heartbeat."""
     expositions: Sequence[Callable[[Master], Coroutine[Any, Any, str]]] = ()
     """Each returns text for `/metrics` that is too large to render without yielding."""
+    check_libraries: Callable[[ClusterConfig], None] = lambda config: None
+    """Raises ConfigError if a configuration needs an extra that this master lacks. Called at the start, and before a
+    policy is applied."""
+    check_constraints: Callable[[types_pb2.Node, WorkerConstraints, State], None] = lambda node, allowed, state: None
+    """Raises Forbidden if a worker that opens a session contradicts the constraints of its certificate."""
     register_metrics: Callable[[MetricsContext], None] = lambda context: None
     problems: Callable[[State, WallMs], Iterable[str]] = lambda state, now_ms: ()
     """Returns warnings for `clusterctl status`."""
@@ -212,3 +220,9 @@ class ServerPart:
 def server_parts() -> tuple[ServerPart, ...]:
     """Return the server part of every feature."""
     return load_parts("server")
+
+
+def check_libraries(config: ClusterConfig) -> None:
+    """Raise ConfigError if a configuration needs an extra that this master lacks."""
+    for part in server_parts():
+        part.check_libraries(config)

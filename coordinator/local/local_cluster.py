@@ -25,10 +25,10 @@ from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.config.settings import ClusterConfig, DiscoverySettings, MasterSettings, WorkerSettings
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.files import write_durably
+from coordinator.common.runtime.local_instances import stop_instances
 from coordinator.common.runtime.stopping import announce_stop
 from coordinator.common.tls.credentials import PLAINTEXT, Credentials, client_credentials
 from coordinator.common.tls.provision import OPERATOR, ensure_cluster
-from coordinator.fleet.scaling.provisioning.provisioners.local import stop_instances
 from coordinator.local.daemons import STOP_TIMEOUT_S, Daemon
 from coordinator.local.ports import free_ports
 

@@ -20,9 +20,9 @@ from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.runtime import signals
 from coordinator.common.runtime.endpoints import worker_endpoints
 from coordinator.common.runtime.files import read_if_exists, write_durably
+from coordinator.common.runtime.processes import is_alive
 from coordinator.common.tls.certificates import Role, ca_files, leaf_files
 from coordinator.common.tls.provision import has_worker_certificate, issue_worker
-from coordinator.fleet.scaling.provisioning.provisioners.local import is_alive
 from coordinator.local.daemons import STOP_TIMEOUT_S, program, running_with
 from coordinator.local.errors import LocalError
 

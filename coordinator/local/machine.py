@@ -14,9 +14,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from coordinator.apps.deployments.environment import LLM_PREFIX
 from coordinator.common.config.addresses import is_loopback, join_address, split_address
 from coordinator.common.config.env_file import read_env_file, with_variables
+from coordinator.common.config.environment import LLM_PREFIX
 from coordinator.common.config.loader import CONFIG_NAME, master_settings, parse, render, validate, worker_settings
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.sections.tasks import TaskSettings

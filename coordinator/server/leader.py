@@ -37,7 +37,6 @@ from coordinator.core.raft.membership import MembershipChanges
 from coordinator.core.raft.protocol.engine import HEARTBEAT_INTERVAL_S
 from coordinator.core.raft.protocol.entry import COMMAND_BYTES_MAX
 from coordinator.core.serving import server_parts
-from coordinator.fleet.tasks.usage import SharedUsage
 from coordinator.server.cluster_version import raise_cluster_version
 from coordinator.server.grants import GrantGate
 from coordinator.server.map_digests import ShardMapDigests
@@ -88,10 +87,10 @@ class LeaderDriver:
         self._channels = channels
         self._discovery = discovery
         self._on_fatal = on_fatal
-        self._usage = SharedUsage()
         self._grants = GrantGate(lambda: self._raft.has_lease, self._send_grant)
         self.membership = MembershipChanges(master.raft)
         self._heartbeat_observers = [create(master) for part in server_parts() for create in part.heartbeat_observers]
+        self._grant_fillers = [create(master) for part in server_parts() for create in part.grant_fillers]
         self.planning = PlannerProcess(master.config.placement, lambda: self.post(interface.PlanReady()))
         self.control: LeaderControl | None = None
         """The controllers, while they run."""
@@ -234,7 +233,6 @@ class LeaderDriver:
         if self.control is None:
             return
         if isinstance(event, interface.HeartbeatReceived):
-            self._usage.on_heartbeat(event.node_id, event.heartbeat)
             for observe in self._heartbeat_observers:
                 observe(event.node_id, event.heartbeat)
         self._events.put(event)
@@ -342,7 +340,8 @@ class LeaderDriver:
         grant.leader_unix_ms = self._clock.wall_ms()
         if self._raft.state.time_ms >= grant.leader_unix_ms + CLOCK_STEP_MS_MIN:
             grant.reached_unix_ms = self._raft.state.time_ms
-        self._usage.complete(grant, self._raft.state, node_id)
+        for fill in self._grant_fillers:
+            fill(grant, self._raft.state, node_id)
         self._send(action)
 
     def _send(self, action: interface.SendToNode) -> None:

@@ -11,10 +11,11 @@ import jinja2
 from coordinator.api.v1.task_pb2 import TaskOutput
 from coordinator.apps.deployments.history import describe_content
 from coordinator.common.console import formatting
+from coordinator.common.model.findings import describe_incomplete
 from coordinator.fleet.monitoring.capacity import INDICATORS
 from coordinator.fleet.monitoring.cli.formatting import format_share, format_value
 from coordinator.fleet.tasks.model import CLASSES
-from coordinator.fleet.tasks.summary import AtLeast, describe_incomplete
+from coordinator.fleet.tasks.summary import AtLeast
 from coordinator.ui.navigation import GROUPS
 from coordinator.ui.period import RANGES_S
 from coordinator.ui.transcript import step_label

@@ -16,12 +16,12 @@ from pathlib import Path
 from coordinator.common.config.loader import load, master_settings, worker_settings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.runtime import local_instances
 from coordinator.common.runtime.files import make_private_directory
 from coordinator.common.runtime.windows import acl
 from coordinator.common.tls import credentials
 from coordinator.common.tls.certificates import Role, ca_files, leaf_files
 from coordinator.features.auth.enrolment.join import join_cluster
-from coordinator.fleet.scaling.provisioning.provisioners import local
 from coordinator.windows import counters
 from coordinator.windows.broker.policy import POLICY_VARIABLE, parse_policy
 from coordinator.windows.model import ACCOUNTS, Service, service_name
@@ -59,7 +59,7 @@ def for_master(service: Service, config_path: Path) -> Service:
     config = load(config_path)
     master_settings(config, service.id)
     service = _with_config(service, config_path, config, Role.MASTER)
-    for name in (service.id, local.DIRECTORY):
+    for name in (service.id, local_instances.DIRECTORY):
         _give_directory(service, Path(config.data_directory, name))
     return replace(service, arguments=["-m", "coordinator.server.main", *service.arguments])
 

@@ -12,9 +12,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from coordinator.common.runtime.files import make_private_directory, replace_file
+from coordinator.common.runtime.local_instances import ARGUMENTS
 from coordinator.features.auth.enrolment.local_instance import WORKER_PREFIX, listening_options
 from coordinator.fleet.scaling.provisioning.provisioners.interface import ProvisionerError
-from coordinator.fleet.scaling.provisioning.provisioners.local import ARGUMENTS, LocalProvisioner
+from coordinator.fleet.scaling.provisioning.provisioners.local import LocalProvisioner
 from coordinator.windows.model import ACCOUNTS, LOG_NAME, Service
 
 if os.name == "nt":

@@ -14,7 +14,7 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from coordinator.fleet.scaling.provisioning.provisioners.local import stop_instances
+from coordinator.common.runtime.local_instances import stop_instances
 from coordinator.local.daemons import program, running_with
 from tests.support.waiting import WAIT_S, wait_until
 

@@ -30,7 +30,6 @@ from coordinator.common.runtime.build import build_version
 from coordinator.common.tls.certificates import Role
 from coordinator.features.auth.access.guard import Guard
 from coordinator.features.auth.keys.grants import Grants
-from coordinator.fleet.tasks.client import AsyncTasksClient
 from worker_agent.cluster.blobs.backup import BlobBackups
 from worker_agent.cluster.blobs.bucket import S3Bucket
 from worker_agent.cluster.blobs.collector import BlobCollector, Released
@@ -38,6 +37,7 @@ from worker_agent.cluster.blobs.store import BlobRows
 from worker_agent.cluster.context import ASSIGNMENT_FILE, WorkerContext
 from worker_agent.cluster.cron.launcher import Launcher, LaunchStats
 from worker_agent.cluster.cron.service import LaunchService
+from worker_agent.cluster.cron.task_launch import LaunchTask
 from worker_agent.cluster.registration import Registrar
 from worker_agent.cluster.replication.transport import Replication
 from worker_agent.cluster.session.assignments import AssignmentTracker
@@ -52,7 +52,6 @@ from worker_agent.cluster.state.interface import HostedShard
 from worker_agent.cluster.state.service import StateService
 from worker_agent.cluster.state.upkeep import Upkeep
 from worker_agent.common.link.server import LinkServer
-from worker_agent.tasks.jobless_loops import JoblessLoops
 
 STORES_DIRECTORY = "shards"
 
@@ -61,7 +60,7 @@ STORES_DIRECTORY = "shards"
 class TaskHooks:
     """What the cluster's parts need from the side of tasks, which they may not import."""
 
-    client: AsyncTasksClient
+    launch_task: LaunchTask
     """Submits the tasks of cron jobs."""
     check_grant: Callable[[Grants, Any, str], None]
     """Raises Forbidden unless a request to the State API is covered by the grant of the instance that sent it."""
@@ -111,7 +110,6 @@ class ClusterParts:
         self.state = StateService(self.shards, config.state, self.node.id, context.credentials, check_grant)
         self.state.core.disk_levels = self.shards.disk_levels
         self.upkeep = Upkeep(self.shards, self.state.core, config.state)
-        self.jobless_loops = JoblessLoops(self.shards, lambda: context.router.catalog.current)
         self.disk = DiskUpkeep(self.shards)
 
         # Blobs.
@@ -170,9 +168,7 @@ class ClusterParts:
 
     def start_upkeep(self, stack: AsyncExitStack) -> None:
         """Start the periodic work on the shards' rows, files and blobs."""
-        run_in_background(
-            stack, self.upkeep.run(), self.jobless_loops.run(), self.disk.run(), self._blob_collector.run()
-        )
+        run_in_background(stack, self.upkeep.run(), self.disk.run(), self._blob_collector.run())
 
     async def start_session(self, stack: AsyncExitStack) -> None:
         """Begin to connect to the leader. The launcher starts first, because the session reports its launches."""
@@ -252,8 +248,7 @@ class ClusterParts:
             has_lease=lambda: self.session.has_lease(context.clock.monotonic()),
             # Use half of the leader's lease margin. The other half covers the kill and clock drift.
             lease_grace_s=0.5 * context.config.session.session_lease_s * (LEASE_MARGIN - 1.0),
-            tasks=hooks.client,
-            router=context.router,
+            launch_task=hooks.launch_task,
             confinement=context.confinement,
             app_variables=hooks.job_variables,
         )

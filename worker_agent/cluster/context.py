@@ -11,10 +11,10 @@ from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model import UNSET_MS, Clock, WallMs
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.masters import Masters
+from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLinks
 from coordinator.common.runtime.endpoints import WorkerPort
 from coordinator.common.tls.credentials import Credentials
-from coordinator.fleet.tasks.router import TaskRouter
 from worker_agent.cluster.session.assignments import Stored
 from worker_agent.cluster.session.cluster_clock import ClusterClock
 from worker_agent.cluster.session.contact import LeaderContact
@@ -44,7 +44,7 @@ class WorkerContext:
     contact: LeaderContact
     masters: Masters
     workers: WorkerLinks
-    router: TaskRouter
+    state_calls: StateCalls
     links: Links
     relays: Relays
 
@@ -62,9 +62,9 @@ class WorkerContext:
         return self.credentials.expires_ms if self.credentials else UNSET_MS
 
 
-async def find_shard_workers(router: TaskRouter, timeout_s: float) -> set[str]:
+async def find_shard_workers(calls: StateCalls, timeout_s: float) -> set[str]:
     """Return the shard workers' gRPC addresses. Without the masters, use the last known shard map."""
-    shard_map = router.calls.map
+    shard_map = calls.map
     with suppress(CoordinatorError):
         await shard_map.poll(timeout_s)
     return shard_map.cached.worker_addresses() if shard_map.cached else set()

@@ -1,6 +1,6 @@
 """The worker daemon: starts its parts, and shuts them down in order.
 
-The start begins in foundation.py. cluster/assembly.py and tasks/assembly.py build the parts, server.py serves their
+The start begins in foundation.py. cluster/assembly.py and the task layer build the parts, server.py serves their
 gRPC services, and monitoring.py reports on them.
 
 Shutdown takes at most `step_grace_s`, twice `stop_grace_s` and a few seconds, even if no other node responds.
@@ -15,12 +15,11 @@ from typing import Any
 
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.discovery import Discovery, make_discovery
-from worker_agent.cluster.assembly import ClusterParts
+from worker_agent.cluster.assembly import ClusterParts, TaskHooks
 from worker_agent.cluster.session.interface import End
 from worker_agent.daemon.foundation import Foundation
 from worker_agent.daemon.monitoring import Monitoring
 from worker_agent.daemon.server import WorkerServer
-from worker_agent.tasks.assembly import TaskParts, create_task_hooks, import_gateway
 
 HANDOFF_TIMEOUT_S = 1.0
 """How long shutdown waits for primaries to finish their in-flight writes."""
@@ -32,14 +31,16 @@ async def create_agent(foundation: Foundation, *, accepted_cluster_id: str = "")
     """Build a worker on a foundation that stays open until `run` has returned. Raises CoordinatorError or OSError."""
     # Both import large libraries, which is best done while the app is still loading.
     discovery = make_discovery(foundation.context.config)
-    await import_gateway(foundation.context)
-    return WorkerAgent(foundation, discovery, accepted_cluster_id=accepted_cluster_id)
+    hooks = await foundation.tasks.prepare()
+    return WorkerAgent(foundation, discovery, hooks, accepted_cluster_id=accepted_cluster_id)
 
 
 class WorkerAgent:
     """A worker process. It runs until it is stopped or the masters permanently end its session."""
 
-    def __init__(self, foundation: Foundation, discovery: Discovery, *, accepted_cluster_id: str) -> None:
+    def __init__(
+        self, foundation: Foundation, discovery: Discovery, hooks: TaskHooks, *, accepted_cluster_id: str
+    ) -> None:
         context = foundation.context
         self._foundation = foundation
         self._settings = context.settings
@@ -49,27 +50,19 @@ class WorkerAgent:
         self.ready = asyncio.Event()
         """Set once the servers are listening and the session has started connecting."""
 
-        hooks = create_task_hooks(foundation.client, foundation.executor)
         self._cluster = ClusterParts(context, discovery, hooks, accepted_cluster_id=accepted_cluster_id)
-        self._tasks = TaskParts(
-            context,
-            self._cluster,
-            client=foundation.client,
-            executor=foundation.executor,
-            releases=foundation.releases,
-            archives=foundation.archives,
-        )
+        self._tasks = foundation.tasks.assemble(self._cluster)
         self._server = WorkerServer(context, self._cluster, self._tasks)
         self._monitoring = Monitoring(
             context,
             self._cluster,
-            self._tasks,
+            self._tasks.telemetry,
             client=foundation.client,
             server=self._server,
             is_stopping=self._stopping.is_set,
         )
         self._cluster.attach(
-            self._tasks.owners, metrics=self._monitoring.on_heartbeat, reporter=self._monitoring.reporter
+            self._tasks.shard_observer, metrics=self._monitoring.on_heartbeat, reporter=self._monitoring.reporter
         )
 
     async def run(self) -> End:
@@ -93,7 +86,7 @@ class WorkerAgent:
         await self._cluster.start_guard(stack)
         self._tasks.start_tokens(stack)
         await self._cluster.start_keys(stack)
-        await self._foundation.wait_until_loaded()
+        await self._foundation.tasks.wait_until_loaded()
 
         # Listen.
         grpc_bound = await self._start_services(stack)
@@ -130,12 +123,11 @@ class WorkerAgent:
         self._cluster.advertise(grpc_bound, self._server.links)
         closing_order = (
             self._cluster.state.close,
-            self._tasks.owners.close,
-            self._tasks.intake.arguments.close,
+            self._tasks.close_owners,
             self._cluster.shards.close,
             self._cluster.replication.close,
             self._server.stop,
-            self._tasks.quota_service.close,
+            self._tasks.close_services,
             self._cluster.state.close,  # Again, because calls can be forwarded until the server has stopped.
         )
         for close in reversed(closing_order):

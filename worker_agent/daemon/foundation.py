@@ -6,26 +6,23 @@ as little as it can. The rest of the daemon, from agent.py on, is imported while
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from coordinator.apps.deployments.storage import ArchiveStorage
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.env_file import EnvironmentFile
 from coordinator.common.config.machine_share import MachineShare
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.feature_list import TASK_LAYER, resolve
 from coordinator.common.model import SystemClock
 from coordinator.common.runtime.accounts import check_access
 from coordinator.common.runtime.data_format import DAEMON_FILES
 from coordinator.common.runtime.endpoints import worker_endpoints
 from coordinator.common.runtime.files import read_if_exists
-from coordinator.common.runtime.heap import without_garbage_collection
 from coordinator.common.runtime.lock import DirectoryLock
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.tls import certificates
@@ -34,16 +31,11 @@ from worker_agent.cluster.context import ASSIGNMENT_FILE, WorkerContext, find_sh
 from worker_agent.cluster.session.assignments import Stored, decode
 from worker_agent.cluster.session.cluster_clock import ClusterClock
 from worker_agent.cluster.session.contact import LeaderContact
+from worker_agent.cluster.task_layer import LoadConfig, OpenTaskLayer, TaskLayer
 from worker_agent.common.link.client import Links
 from worker_agent.common.link.relay import Relays
 from worker_agent.common.process.confinement.plan import app_directory, plan_confinement, releases_directory
 from worker_agent.daemon.link_methods import LINK_METHODS
-from worker_agent.tasks.releases.store import ReleaseStore
-
-if TYPE_CHECKING:
-    from worker_agent.tasks.executor.executor import Executor
-
-LoadConfig = Callable[[Mapping[str, str]], ClusterConfig]
 
 _log = logging.getLogger(__name__)
 
@@ -54,17 +46,7 @@ class Foundation:
 
     context: WorkerContext
     client: AsyncClusterClient
-    archives: ArchiveStorage
-    releases: ReleaseStore
-    executor: Executor | None
-    """None if the worker runs no app."""
-    loading: asyncio.Task[None] | None
-    """Runs `Executor.load`."""
-
-    async def wait_until_loaded(self) -> None:
-        """Wait until the app has been imported, if there is one. Raises the errors of `Executor.load`."""
-        if self.loading is not None:
-            await self.loading
+    tasks: TaskLayer
 
 
 @asynccontextmanager
@@ -85,21 +67,9 @@ async def open_foundation(
     """
     async with AsyncExitStack() as stack:
         context, client = await _open_context(stack, config, settings, share=share, config_source=config_source)
-        archives = ArchiveStorage(client.task_router.calls)
-        unpacked = releases_directory(config, settings.id)
-        is_confined = bool(context.confinement.options)
-        releases = ReleaseStore(context.directory, unpacked, archives.fetch, is_confined=is_confined)
-        stack.callback(releases.close)
-        executor = None
-        loading = None
-        if settings.app:
-            executor = _create_executor(context, client, releases, env_file=env_file, load_config=load_config)
-            stack.push_async_callback(executor.close)
-            loading = asyncio.create_task(executor.load())
-            stack.push_async_callback(_cancel, loading)
-        yield Foundation(
-            context=context, client=client, archives=archives, releases=releases, executor=executor, loading=loading
-        )
+        open_task_layer: OpenTaskLayer = resolve(TASK_LAYER)
+        opening = open_task_layer(context, client, env_file=env_file, load_config=load_config)
+        yield Foundation(context=context, client=client, tasks=await stack.enter_async_context(opening))
 
 
 def _check_access(config: ClusterConfig, worker_id: str) -> None:
@@ -139,11 +109,10 @@ async def _open_context(
     masters = [master.grpc_address for master in config.masters]
     client = await stack.enter_async_context(AsyncClusterClient(masters, credentials=credentials))
     client.master_connections.learn(stored.assignment.masters if stored else ())
-    client.task_router.catalog.instance_id = settings.id
     links = Links(credentials, LINK_METHODS)
     stack.push_async_callback(links.close)
     session = config.session.for_worker(settings.stateless)
-    shard_workers = partial(find_shard_workers, client.task_router, session.heartbeat_s)
+    shard_workers = partial(find_shard_workers, client.state_calls, session.heartbeat_s)
     relays = Relays(links, shard_workers, client.worker_connections.retire)
     stack.push_async_callback(relays.close)
     client.worker_connections.use_links(links.channel, relays.grpc_address)
@@ -164,7 +133,7 @@ async def _open_context(
         contact=LeaderContact(cluster_clock, session.suspect_s),
         masters=client.master_connections,
         workers=client.worker_connections,
-        router=client.task_router,
+        state_calls=client.state_calls,
         links=links,
         relays=relays,
     )
@@ -174,33 +143,3 @@ async def _open_context(
 def _read_assignment(path: Path) -> Stored | None:
     content = read_if_exists(path)
     return None if content is None else decode(content, str(path))
-
-
-def _create_executor(
-    context: WorkerContext,
-    client: AsyncClusterClient,
-    releases: ReleaseStore,
-    *,
-    env_file: EnvironmentFile | None,
-    load_config: LoadConfig | None,
-) -> Executor:
-    with without_garbage_collection():
-        from worker_agent.tasks.executor.executor import Executor  # A worker without an app does not need it.
-
-    return Executor(
-        context.config,
-        context.settings,
-        client,
-        context.cluster_clock,
-        constraints=context.credentials.loaded.leaf.constraints if context.credentials else None,
-        confinement=context.confinement,
-        store=releases,
-        was_connected_at=context.contact.was_connected_at,
-        env_file=env_file,
-        load_config=load_config,
-    )
-
-
-async def _cancel(task: asyncio.Task[None]) -> None:
-    task.cancel()
-    await asyncio.gather(task, return_exceptions=True)

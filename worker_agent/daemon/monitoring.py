@@ -22,7 +22,7 @@ from worker_agent.cluster.assembly import ClusterParts
 from worker_agent.cluster.context import WorkerContext, find_shard_workers
 from worker_agent.cluster.load.sampler import LoadSampler
 from worker_agent.cluster.load.shard_rates import ShardRates
-from worker_agent.cluster.load.utilization import AppLoad
+from worker_agent.cluster.task_layer import TaskTelemetry
 from worker_agent.cluster.telemetry.health import (
     WorkerStatus,
     health_document,
@@ -32,12 +32,10 @@ from worker_agent.cluster.telemetry.health import (
 )
 from worker_agent.cluster.telemetry.histograms import HistogramReporter
 from worker_agent.cluster.telemetry.probes import WORKER_PATH, HealthProbes
-from worker_agent.cluster.telemetry.recorded import RecordedMetrics
 from worker_agent.cluster.telemetry.reporter import MetricsReporter
 from worker_agent.cluster.telemetry.speed import SpeedProbes
 from worker_agent.daemon.readiness import Readiness
 from worker_agent.daemon.server import WorkerServer
-from worker_agent.tasks.assembly import TaskParts
 
 STATS_INTERVAL_S = 2.0
 """Interval between shard statistics reports to the leader. An idle worker reports less often."""
@@ -59,13 +57,12 @@ class Monitoring:
         self,
         context: WorkerContext,
         cluster: ClusterParts,
-        tasks: TaskParts,
+        tasks: TaskTelemetry,
         *,
         client: AsyncClusterClient,
         server: WorkerServer,
         is_stopping: Callable[[], bool],
     ) -> None:
-        executor = tasks.executor
         self._context = context
         self._cluster = cluster
         self._tasks = tasks
@@ -76,18 +73,16 @@ class Monitoring:
         """The session, assignment and writes at the last heartbeat."""
 
         # Measurements.
-        recorded = executor.recorded if executor else RecordedMetrics(context.clock.monotonic())
-        observations = recorded.observations, tasks.owners.metrics.observations
-        self._histograms = HistogramReporter(context.cluster_clock, observations)
+        self._histograms = HistogramReporter(context.cluster_clock, tasks.latencies)
         self.reporter = MetricsReporter(
             context.clock,
-            recorded,
-            dispatcher=tasks.owners,
+            tasks.recorded,
+            dispatcher=tasks.dispatcher,
             certificate_expires_ms=lambda: context.certificate_expires_ms,
             users_near_limit=lambda: cluster.upkeep.users_near_limit,
             histograms=self._histograms,
         )
-        self.sampler = LoadSampler(self.reporter, executor.app_load if executor else AppLoad)
+        self.sampler = LoadSampler(self.reporter, tasks.app_load)
         self._speed = SpeedProbes(
             cluster.shards.directory,
             context.links,
@@ -100,8 +95,8 @@ class Monitoring:
         # Health checks.
         self._readiness = Readiness(client, self._status)
         self._probes: HealthProbes | None = None
-        if executor is not None:
-            self._probes = HealthProbes(context.config.health, executor, lambda: self._status().verdict)
+        if tasks.application is not None:
+            self._probes = HealthProbes(context.config.health, tasks.application, lambda: self._status().verdict)
 
     # Starting. Each method leaves on the stack what undoes it.
 
@@ -115,7 +110,7 @@ class Monitoring:
         run_in_background(stack, self._readiness.run())
         registry = make_registry(self._status)
         registry.register(ConsulCollector(self._cluster.discovery))
-        registry.register(self._tasks.owners.metrics)
+        registry.register(self._tasks.collector)
         registry.register(self._histograms)
         parts = health_parts(self._status) | {"ready": self._readiness.respond}
         endpoint = self._context.endpoints["http"]
@@ -136,8 +131,8 @@ class Monitoring:
         resources = self.reporter.run(
             context.directory,
             context.config.monitoring.interval_s,
-            budgets=self._tasks.quota_service.measure_budgets,
-            expiring_tokens=self._tasks.tokens.expiring,
+            budgets=self._tasks.measure_budgets,
+            expiring_tokens=self._tasks.expiring_tokens,
         )
         run_in_background(stack, resources)
 
@@ -157,18 +152,16 @@ class Monitoring:
         if progress != self._progress or status.metrics.running_tasks or status.metrics.running_launches:
             self._progress = progress
             self._activity.note()
-        if self._tasks.executor is not None:
-            self._tasks.executor.set_maintenance(status.metrics.is_in_maintenance)
+        self._tasks.on_heartbeat(status.metrics)
         if self._probes is not None:
             self._probes.publish(status.verdict)
         self._speed.fill(status.metrics)
-        status.metrics.unserved_ms = self._tasks.unserved.take_ms(asyncio.get_running_loop().time())
         return heartbeat_metrics(status)
 
     def gateway_health(self) -> str:
         """Return the worker's health, unless it reaches no primary and can therefore answer no request."""
         broken = self._context.links.broken
-        shard_map = self._context.router.calls.map.cached
+        shard_map = self._context.state_calls.map.cached
         if broken and shard_map and {target.address for _, _, target in shard_map.targets()} <= broken:
             return "unhealthy"
         _, document = self._health()
@@ -184,7 +177,7 @@ class Monitoring:
         while True:
             await self._activity.next_tick(self._context.slowdown * STATS_INTERVAL_S)
             report = cluster.upkeep.add_to(await cluster.shards.stats())
-            cluster.jobless_loops.add_to(report)
+            self._tasks.fill_shard_stats(report)
             rates.add_to(report, loop.time())
             cluster.driver.report_stats(report)
             if report.copies or any(stats.copy_rows for stats in report.shards):
@@ -193,11 +186,11 @@ class Monitoring:
     async def _probed_peers(self) -> Collection[str]:
         """Return the addresses of the workers that share a shard with this one, or of all while it is out."""
         if self._cluster.session.is_slow:
-            return await find_shard_workers(self._context.router, self._context.heartbeat_s)
+            return await find_shard_workers(self._context.state_calls, self._context.heartbeat_s)
         return self._cluster.replication.open_addresses()
 
     def _health(self) -> tuple[int, dict[str, Any]]:
-        status = replace(self._status(), tasks_waiting=self._tasks.owners.waiting, resources=self.reporter.resources)
+        status = replace(self._status(), tasks_waiting=self._tasks.tasks_waiting(), resources=self.reporter.resources)
         code, document = health_document(status, self._context.clock.wall_ms())
         return code, with_consul_state(document, self._cluster.discovery.consul_state)
 
@@ -212,7 +205,6 @@ class Monitoring:
 
     def _status(self) -> WorkerStatus:
         cluster = self._cluster
-        executor = self._tasks.executor
         shards = cluster.shards.shards
         return WorkerStatus(
             worker_id=cluster.node.id,
@@ -242,5 +234,5 @@ class Monitoring:
             is_stopping=self._is_stopping(),
             checks=self._probes.checks if self._probes else {},
             dependencies=self._probes.dependencies if self._probes else {},
-            executor_problem=executor.problem if executor else "",
+            executor_problem=self._tasks.app_problem(),
         )

@@ -17,27 +17,13 @@ from grpc_reflection.v1alpha import reflection
 
 from coordinator.api.v1 import (
     access_pb2_grpc,
-    app_pb2,
-    app_pb2_grpc,
-    blob_pb2,
-    blob_pb2_grpc,
-    dispatch_pb2,
-    dispatch_pb2_grpc,
     launch_pb2,
     launch_pb2_grpc,
     link_pb2,
     link_pb2_grpc,
-    quota_pb2,
-    quota_pb2_grpc,
     replication_pb2_grpc,
-    schedule_pb2,
-    schedule_pb2_grpc,
     state_pb2,
     state_pb2_grpc,
-    task_pb2,
-    task_pb2_grpc,
-    user_pb2,
-    user_pb2_grpc,
 )
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import CoordinatorError
@@ -48,9 +34,9 @@ from coordinator.common.tls.credentials import add_port
 from coordinator.features.auth.access.guard import SERVICE_NAME
 from worker_agent.cluster.assembly import ClusterParts
 from worker_agent.cluster.context import WorkerContext
+from worker_agent.cluster.task_layer import TaskLayerParts
 from worker_agent.common.link.server import LinkServer
 from worker_agent.daemon.link_methods import LINK_METHODS
-from worker_agent.tasks.assembly import TaskParts
 
 STOP_GRACE_S = 1.0
 """Grace period for in-flight calls at shutdown."""
@@ -59,7 +45,7 @@ STOP_GRACE_S = 1.0
 class WorkerServer:
     """Serves the parts' gRPC services. Without credentials it has no TLS or authorization."""
 
-    def __init__(self, context: WorkerContext, cluster: ClusterParts, tasks: TaskParts) -> None:
+    def __init__(self, context: WorkerContext, cluster: ClusterParts, tasks: TaskLayerParts) -> None:
         guard = cluster.guard
         self._address = context.endpoints["grpc"].bind
         self._peer = context.endpoints.get("peer")
@@ -78,29 +64,11 @@ class WorkerServer:
         )
         link_pb2_grpc.add_LinkServiceServicer_to_server(self.links, registrar)
         launch_pb2_grpc.add_LaunchServiceServicer_to_server(cluster.launch_service, registrar)
-        task_pb2_grpc.add_TaskServiceServicer_to_server(tasks.task_service, registrar)
-        dispatch_pb2_grpc.add_DispatchServiceServicer_to_server(tasks.task_service, registrar)
-        quota_pb2_grpc.add_QuotaServiceServicer_to_server(tasks.quota_service, registrar)
-        schedule_pb2_grpc.add_ScheduleServiceServicer_to_server(tasks.schedule_service, registrar)
-        blob_pb2_grpc.add_BlobServiceServicer_to_server(tasks.blob_service, registrar)
-        user_pb2_grpc.add_UserServiceServicer_to_server(tasks.user_service, registrar)
-        app_pb2_grpc.add_AppServiceServicer_to_server(tasks.app_service, registrar)
+        names = tasks.add_services(registrar)
         access_pb2_grpc.add_DaemonAccessServiceServicer_to_server(guard, registrar)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
-        files = (
-            state_pb2.DESCRIPTOR,
-            link_pb2.DESCRIPTOR,
-            launch_pb2.DESCRIPTOR,
-            task_pb2.DESCRIPTOR,
-            dispatch_pb2.DESCRIPTOR,
-            schedule_pb2.DESCRIPTOR,
-            blob_pb2.DESCRIPTOR,
-            user_pb2.DESCRIPTOR,
-            app_pb2.DESCRIPTOR,
-        )
-        services = [file.services_by_name.values() for file in files]
-        names = [service.full_name for found in services for service in found]
-        names.append(quota_pb2.DESCRIPTOR.services_by_name["QuotaService"].full_name)
+        for file in (state_pb2.DESCRIPTOR, link_pb2.DESCRIPTOR, launch_pb2.DESCRIPTOR):
+            names += [service.full_name for service in file.services_by_name.values()]
         reflection.enable_server_reflection(
             (*names, SERVICE_NAME, health.SERVICE_NAME, reflection.SERVICE_NAME), self._server
         )

@@ -1,4 +1,4 @@
-"""Assemble the parts that run tasks on a worker's shards. agent.py starts and stops them in order.
+"""Assemble the parts that run tasks on a worker's shards. daemon/agent.py starts and stops them in order.
 
     clients, gateway --> task service --> intake --> owners, dispatcher --> shards
                                                         |<--> executor --> handler processes        with --app
@@ -13,23 +13,43 @@ import logging
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from coordinator.api.v1 import (
+    app_pb2,
+    app_pb2_grpc,
+    blob_pb2,
+    blob_pb2_grpc,
+    dispatch_pb2,
+    dispatch_pb2_grpc,
+    quota_pb2,
+    quota_pb2_grpc,
+    schedule_pb2,
+    schedule_pb2_grpc,
+    task_pb2,
+    task_pb2_grpc,
+    user_pb2,
+    user_pb2_grpc,
+)
 from coordinator.api.v1.session_pb2 import NodeMetrics
 from coordinator.apps.deployments.storage import ArchiveStorage
 from coordinator.client import AsyncClusterClient
 from coordinator.common.runtime.background import run_in_background
-from coordinator.common.runtime.heap import import_in_thread
 from coordinator.common.runtime.threads import in_thread
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from worker_agent.cluster.assembly import ClusterParts, TaskHooks
 from worker_agent.cluster.blobs.service import BlobService
 from worker_agent.cluster.context import WorkerContext
 from worker_agent.cluster.load.sampler import LoadSampler
+from worker_agent.cluster.load.utilization import AppLoad
+from worker_agent.cluster.task_layer import TaskTelemetry
+from worker_agent.cluster.telemetry.recorded import RecordedMetrics
 from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.common.process.confinement.plan import app_directory
 from worker_agent.common.process.stop_barrier import StopBarrier, wait_for_instances
 from worker_agent.common.protocol.settings import SdkSettings
+from worker_agent.tasks.cron_launches import launch_task
+from worker_agent.tasks.jobless_loops import JoblessLoops
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.retention import released_holders
 from worker_agent.tasks.quotas.service import QuotaService
@@ -56,21 +76,15 @@ _log = logging.getLogger(__name__)
 def create_task_hooks(client: AsyncClusterClient, executor: Executor | None) -> TaskHooks:
     """Return what the cluster's parts need to know about tasks."""
     return TaskHooks(
-        client=client.tasks,
+        launch_task=partial(launch_task, client.tasks, client.task_router),
         check_grant=check_access,
         released_holders=partial(released_holders, client.task_router.statuses),
         job_variables=executor.releases.job_variables if executor else None,
     )
 
 
-async def import_gateway(context: WorkerContext) -> None:
-    """Import the HTTP gateway if the worker has one, so that its start does not wait for that."""
-    if "gateway" in context.endpoints:
-        await import_in_thread("worker_agent.tasks.gateway.server")
-
-
 class TaskParts:
-    """A worker's owners, the gRPC services around them, its gateway and its executor."""
+    """A worker's owners, the gRPC services around them, its gateway and its executor. Implements `TaskLayerParts`."""
 
     def __init__(
         self,
@@ -117,6 +131,7 @@ class TaskParts:
         self.intake = Intake(self.owners, router, callers, client.quotas, deliveries, config.tasks)
         self.owners.start(self.intake)
         self._sources = Sources(config.tasks.sources, cluster.shards, router)
+        self._jobless_loops = JoblessLoops(cluster.shards, lambda: router.catalog.current)
 
         # The gRPC services.
         self.task_service = TaskService(self.owners, router, callers, self.intake, self._weight_of, self.unserved)
@@ -142,6 +157,47 @@ class TaskParts:
         self._tasks_ended: StopBarrier | None = None
         self._requests_ended: StopBarrier | None = None
 
+        self.telemetry = self._create_telemetry()
+
+    def _create_telemetry(self) -> TaskTelemetry:
+        executor = self.executor
+        recorded = executor.recorded if executor else RecordedMetrics(self._context.clock.monotonic())
+        return TaskTelemetry(
+            recorded=recorded,
+            latencies=(recorded.observations, self.owners.metrics.observations),
+            dispatcher=self.owners,
+            collector=self.owners.metrics,
+            app_load=executor.app_load if executor else AppLoad,
+            application=executor,
+            app_problem=lambda: executor.problem if executor else "",
+            tasks_waiting=lambda: self.owners.waiting,
+            measure_budgets=self.quota_service.measure_budgets,
+            expiring_tokens=self.tokens.expiring,
+            fill_metrics=self._fill_metrics,
+            on_heartbeat=self._on_heartbeat,
+            fill_shard_stats=self._jobless_loops.add_to,
+        )
+
+    @property
+    def shard_observer(self) -> Owners:
+        """What runs on the shards whose primary is this worker."""
+        return self.owners
+
+    def add_services(self, registrar: Any) -> list[str]:
+        """Add the gRPC services to a server, and return their full names."""
+        task_pb2_grpc.add_TaskServiceServicer_to_server(self.task_service, registrar)
+        dispatch_pb2_grpc.add_DispatchServiceServicer_to_server(self.task_service, registrar)
+        quota_pb2_grpc.add_QuotaServiceServicer_to_server(self.quota_service, registrar)
+        schedule_pb2_grpc.add_ScheduleServiceServicer_to_server(self.schedule_service, registrar)
+        blob_pb2_grpc.add_BlobServiceServicer_to_server(self.blob_service, registrar)
+        user_pb2_grpc.add_UserServiceServicer_to_server(self.user_service, registrar)
+        app_pb2_grpc.add_AppServiceServicer_to_server(self.app_service, registrar)
+        # The masters serve the other service of quota.proto.
+        names = [quota_pb2.DESCRIPTOR.services_by_name["QuotaService"].full_name]
+        for module in (task_pb2, dispatch_pb2, schedule_pb2, blob_pb2, user_pb2, app_pb2):
+            names += [service.full_name for service in module.DESCRIPTOR.services_by_name.values()]
+        return names
+
     # Starting. Each method leaves on the stack what undoes it.
 
     def start_tokens(self, stack: AsyncExitStack) -> None:
@@ -153,10 +209,10 @@ class TaskParts:
             self._issuer.start_polling()
 
     def start_upkeep(self, stack: AsyncExitStack) -> None:
-        """Read the message brokers, and keep copies of the releases on a worker that holds shards."""
-        run_in_background(stack, self._sources.run())
+        """Read the message brokers, look for loops without a job, and keep copies of the releases beside shards."""
+        run_in_background(stack, self._sources.run(), self._jobless_loops.run())
         if not self._context.settings.stateless:
-            mirror = ReleaseMirror(self._releases, self._context.masters, self._context.router.catalog)
+            mirror = ReleaseMirror(self._releases, self._context.masters, self._client.task_router.catalog)
             run_in_background(stack, mirror.run())
 
     async def start_gateway(self, stack: AsyncExitStack, *, health: Callable[[], str]) -> None:
@@ -225,8 +281,23 @@ class TaskParts:
         if self._requests_ended:
             await self._requests_ended.arrive(settings.stop_grace_s)
 
-    def fill_metrics(self, metrics: NodeMetrics) -> None:
-        """Add these parts' fields to the worker's metrics."""
+    async def close_owners(self) -> None:
+        """Stop what writes to the shards, before those close."""
+        try:
+            await self.owners.close()
+        finally:
+            await self.intake.arguments.close()
+
+    async def close_services(self) -> None:
+        """Release what the gRPC services hold, once the server has stopped."""
+        await self.quota_service.close()
+
+    def _on_heartbeat(self, metrics: NodeMetrics) -> None:
+        if self.executor is not None:
+            self.executor.set_maintenance(metrics.is_in_maintenance)
+        metrics.unserved_ms = self.unserved.take_ms(asyncio.get_running_loop().time())
+
+    def _fill_metrics(self, metrics: NodeMetrics) -> None:
         metrics.refuses_turns = self.owners.refuses_turns
         metrics.source_problems.extend(self._sources.problems)
         executor = self.executor

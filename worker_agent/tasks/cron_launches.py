@@ -20,6 +20,7 @@ from coordinator.common.rpc.retry import may_retry
 from coordinator.common.runtime.shielding import shield
 from coordinator.fleet.tasks.client import AsyncTaskHandle, AsyncTasksClient
 from coordinator.fleet.tasks.router import TaskRouter
+from worker_agent.cluster.cron.task_launch import SubmittedTask
 
 _log = logging.getLogger(__name__)
 
@@ -29,6 +30,15 @@ _LAUNCH_STATES = {
     "cancelled": types_pb2.LAUNCH_STATE_CANCELLED,
     "expired": types_pb2.LAUNCH_STATE_TIMED_OUT,
 }
+
+
+def launch_task(
+    tasks: AsyncTasksClient, router: TaskRouter, dispatch: session_pb2.LaunchDispatch, write: Callable[[bytes], None]
+) -> SubmittedTask:
+    """Begin a launch of a job that has a task. `write` takes its output."""
+    if dispatch.spec.fan_out:
+        return LoopLaunch(router, dispatch.spec)
+    return TaskLaunch(tasks, dispatch, write)
 
 
 class TaskLaunch:

@@ -15,14 +15,13 @@ from dataclasses import dataclass, field, replace
 from coordinator.api.v1.release_pb2 import Deployment
 from coordinator.apps.deployments.variables import variables_of_pools
 from coordinator.common.config.diagnostics import Report
-from coordinator.common.config.environment import PREFIX
+from coordinator.common.config.environment import LLM_PREFIX
 from coordinator.common.config.reader import Reader
 from coordinator.common.config.schema import to_table
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.providers import OPENAI, PROVIDERS, Provider
 
-LLM_PREFIX = f"{PREFIX}LLM__"
 KEY_OPTIONS = ("api_key", "api_key_file")
 """The part of [llm] that stays on its machine."""
 

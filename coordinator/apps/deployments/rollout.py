@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from coordinator.api.v1 import release_pb2
 from coordinator.api.v1.release_pb2 import InstanceRollout, Release
 from coordinator.api.v1.session_pb2 import NodeMetrics
+from coordinator.common.model.findings import describe_mixed_code, list_versions
 from coordinator.common.model.formatting import format_names
 
 MIXED_VERSIONS_MS_MAX = 30_000
@@ -93,20 +94,12 @@ def _mixed_versions(app: str, serving: Sequence[InstanceRollout], now_ms: int) -
         yield describe_mixed_code(app, ids_by_version)
 
 
-def describe_mixed_code(app: str, ids_by_version: Mapping[str, Sequence[str]]) -> str:
-    """Say which instances run which version, and what to do."""
-    return (
-        f"the instances of {app} run different code ({_list_versions(ids_by_version)}); "
-        "run `clusterctl deploy` in the app's directory, or replace those with old code"
-    )
-
-
 def _mixed_libraries(app: str, serving: Sequence[InstanceRollout]) -> Iterator[str]:
     mixed = []
     for name in sorted({name for each in serving for name in each.report.libraries}):
         ids_by_version = _group({each.id: each.report.libraries.get(name, "") for each in serving})
         if len(ids_by_version) > 1:
-            mixed.append(f"{name} ({_list_versions(ids_by_version)})")
+            mixed.append(f"{name} ({list_versions(ids_by_version)})")
     if len(mixed) > LIBRARIES_SHOWN_MAX:
         mixed[LIBRARIES_SHOWN_MAX:] = [f"and {len(mixed) - LIBRARIES_SHOWN_MAX} more"]
     if mixed:
@@ -155,7 +148,3 @@ def _group(text_by_id: Mapping[str, str]) -> dict[str, list[str]]:
         if text:
             ids_by_text[text].append(instance_id)
     return ids_by_text
-
-
-def _list_versions(ids_by_version: Mapping[str, Sequence[str]]) -> str:
-    return "; ".join(f"{version} on {format_names(ids)}" for version, ids in sorted(ids_by_version.items()))

@@ -2,7 +2,7 @@
 
 Such a job, called a loop, runs the task periodically for each user who has enabled it. The job has the task's name as
 its id, and the source "app". It follows the task's definition in the catalog, and is deleted with it. A job that the
-operator defines for the same task replaces it (machine/jobs.py).
+operator defines for the same task replaces it (features/cron/machine/jobs.py).
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.common.model import Monotonic, WallMs
 from coordinator.common.model.cron import APP_SOURCE, CronJobSpec
 from coordinator.common.schedule.parser import schedule_error
+from coordinator.core.control.feature import ControlPart, LeaderContext, Subscription
 from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, Tokens
 from coordinator.core.control.proposals import Proposals
 from coordinator.core.machine.state import Change, State
@@ -79,3 +80,10 @@ def _command(job_id: str, spec: CronJobSpec | None) -> command_pb2.Command:
     if spec is None:
         return command_pb2.Command(delete_job=command_pb2.DeleteJob(job_id=job_id))
     return command_pb2.Command(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(spec), source=APP_SOURCE))
+
+
+def _controllers(leader: LeaderContext) -> list[Subscription]:
+    return [Subscription(AppJobsControl(leader.state, leader.tokens), (Applied, ProposalEnded))]
+
+
+PART = ControlPart(_controllers)

@@ -12,7 +12,7 @@ from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent, ThreadPage, ThreadRewind
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest, PayloadTooLarge, RefusalReason, Refused
-from coordinator.common.model.keys import THREAD_PREFIX
+from coordinator.common.model.keys import CHANNEL_DETAILS_PREFIX, CHANNEL_LINK_PREFIX, THREAD_PREFIX
 from coordinator.common.model.options import DAY_S
 from coordinator.common.model.scope import Scope
 from coordinator.features.blobs.reference import NAME_PREFIX, Reference, parse_reference
@@ -130,12 +130,12 @@ def channel_directory_users() -> list[str]:
 
 def channel_link_key(channel: str) -> str:
     """Return the state key of a user's link in a channel. With "", return the prefix of all those keys."""
-    return f"channels/links/{channel}"
+    return CHANNEL_LINK_PREFIX + channel
 
 
 def channel_details_key(channel: str) -> str:
     """Return the state key of what belongs to a link, such as the phone's PIN. With "", return their prefix."""
-    return f"channels/details/{channel}"
+    return CHANNEL_DETAILS_PREFIX + channel
 
 
 def channel_task(channel: str, action: str) -> str:

@@ -18,7 +18,6 @@ from coordinator.apps.schedules.model import check_definition, check_name
 from coordinator.apps.schedules.status import timer_key
 from coordinator.apps.threads import model as threads
 from coordinator.apps.threads.spans import REWIND_TYPES, index_entry
-from coordinator.apps.users.access import LINK_PREFIXES
 from coordinator.apps.users.erase import erase_reachable_caches, read_hidden
 from coordinator.apps.users.file import Record, corrupt, decode_data, read_records
 from coordinator.apps.users.links import reindex_links
@@ -26,6 +25,7 @@ from coordinator.apps.users.model import Contents, LinkOutcome
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.common.model.keys import (
     IMPORT_KEY,
+    LINK_PREFIXES,
     SCHEDULE_PREFIX,
     SCHEDULE_STATUS_PREFIX,
     SUSPENDED_KEY,

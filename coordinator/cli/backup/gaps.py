@@ -5,9 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from coordinator.api.v1.state_pb2 import ExportGap, UserItems
-from coordinator.apps.users.access import ACCESS_PREFIXES
 from coordinator.common.model import HASH_SPACE
-from coordinator.common.model.keys import BLOB_PREFIX, JOURNAL_PREFIX, LOG_PREFIX, SYSTEM_PREFIX, THREAD_PREFIX
+from coordinator.common.model.keys import (
+    ACCESS_PREFIXES,
+    BLOB_PREFIX,
+    JOURNAL_PREFIX,
+    LOG_PREFIX,
+    SYSTEM_PREFIX,
+    THREAD_PREFIX,
+)
 
 GAPS_SHOWN = 10
 _HIDDEN_PARTS = {

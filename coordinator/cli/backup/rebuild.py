@@ -15,14 +15,13 @@ from pathlib import Path
 
 import psutil
 
-from coordinator.apps.deployments.environment import read_llm
-from coordinator.apps.deployments.machine import current_release, history_of
 from coordinator.cli.backup.file import BackupFile, Report
 from coordinator.cli.backup.load import LoadInterrupted, load_user_state
 from coordinator.common.config.addresses import LOOPBACK
 from coordinator.common.config.loader import CONFIG_NAME, parse, render
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.feature_list import DEPLOYED_LLM, resolve
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
 from coordinator.common.runtime.accounts import check_access, check_owner
 from coordinator.common.runtime.files import make_private_directory, remove_tree, sync_directory, write_durably
@@ -103,10 +102,10 @@ def _write_master(
     """Write the CA's files and the master's data. Return the configuration, reduced to this machine."""
     new = ClusterConfig()
     worker = next((each for each in old.workers if not each.stateless), old.worker)
-    release = current_release(history_of(backup.masters.state, worker.app))
+    deployed_llm: LlmSettings | None = resolve(DEPLOYED_LLM)(backup.masters.state, worker.app, saved=old.llm)
     config = replace(
         old,
-        llm=_deployed_llm(old.llm, release.llm),
+        llm=deployed_llm or old.llm,
         data_directory=new.data_directory,
         security=replace(old.security, directory=new.security.directory),
         discovery=new.discovery,
@@ -116,7 +115,7 @@ def _write_master(
         placement=replace(old.placement, replicas_follow_workers=True),
         state=replace(old.state, min_in_sync=1),
     )
-    if release.llm:
+    if deployed_llm:
         machine.save_key_address(config.llm.base_url)
         config = without_llm(config)
     config = machine.at_host(config, LOOPBACK)
@@ -131,16 +130,6 @@ def _write_master(
     data = machine.directory / config.data_directory / master_id
     restore_data_directory(data, f"{config.name}/{master_id}", [master_id], state, restored_term(backup.masters))
     return config
-
-
-def _deployed_llm(saved: LlmSettings, llm_json: str) -> LlmSettings:
-    """Return the [llm] that was serving. The master's is as old as its process."""
-    if not llm_json:
-        return saved
-    deployed = read_llm(llm_json)
-    if deployed.base_url != saved.base_url:  # The saved key is for another server.
-        return deployed
-    return replace(deployed, api_key=saved.api_key, api_key_file=saved.api_key_file)
 
 
 def _load(backup: BackupFile, config: ClusterConfig, directory: Path, report: Report) -> None:

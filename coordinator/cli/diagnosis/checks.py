@@ -12,14 +12,13 @@ from dataclasses import dataclass
 from typing import Literal
 
 from coordinator.api import records
-from coordinator.apps.deployments.rollout import describe_mixed_code
 from coordinator.cli.diagnosis.survey import ClockSample, DaemonFacts, Survey
 from coordinator.cli.worker_health import health_report
 from coordinator.common.config.addresses import is_loopback
 from coordinator.common.model.clock import CLOCK_OFFSET_MAX_S, CLOCK_OFFSET_WARN_S, format_offset
+from coordinator.common.model.findings import describe_incomplete, describe_mixed_code
 from coordinator.common.model.formatting import format_names
 from coordinator.common.tls.certificates import RENEWAL_WINDOW, Role
-from coordinator.fleet.tasks.summary import describe_incomplete
 
 DISK_PERCENT_WARNING = 85
 DISK_PERCENT_FAILED = 95

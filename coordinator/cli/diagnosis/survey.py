@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from coordinator.api import records
-from coordinator.client import ClusterClient
+from coordinator.client import ClusterClient, QueueSummary
 from coordinator.common.config.addresses import split_address
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.session import Session
@@ -23,7 +23,6 @@ from coordinator.common.runtime.build import build_version
 from coordinator.common.tls.certificates import Identity, Role, describe, id_dns_name, role_dns_name
 from coordinator.common.tls.credentials import Credentials
 from coordinator.common.tls.tls import reason_of
-from coordinator.fleet.tasks.summary import QueueSummary
 
 PROBES_MAX = 32
 """Concurrent probes. With the default timeout, 100 silent daemons take about 40 s."""

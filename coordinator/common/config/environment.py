@@ -8,6 +8,7 @@ from coordinator.common.config.schema import Table
 from coordinator.common.config.toml import KeyPath
 
 PREFIX = "CLUSTER__"
+LLM_PREFIX = f"{PREFIX}LLM__"
 CONFIG_VARIABLE = "CLUSTER_CONFIG"
 CONSUL_TOKEN_VARIABLE = "CONSUL_HTTP_TOKEN"
 REPLACED_URL_VARIABLE = "STAND_IN_REPLACES_URL"

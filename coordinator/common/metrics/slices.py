@@ -6,10 +6,10 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0, TASK_PRIORITY_P6
 from coordinator.api.v1.metrics_pb2 import Histogram, HistogramReport
 from coordinator.common.metrics.buckets import BUCKET_MAX, PERCENTS, percentiles_ms
 from coordinator.common.metrics.registry import CLUSTER, LATENCIES, Subject
-from coordinator.fleet.tasks.model import CLASSES
 
 SLICE_MS = 10_000
 WINDOW_MS = 60_000
@@ -22,7 +22,7 @@ COUNT_MAX = 1 << 32
 SLA = "sla_percent"
 """Its histogram has the late tasks in bucket 0, and the others in bucket 1."""
 
-_CLASS_NAMES = {each.name for each in CLASSES.values()}
+_CLASS_NAMES = {f"P{number}" for number in range(TASK_PRIORITY_P6 - TASK_PRIORITY_P0 + 1)}
 
 
 class Key(NamedTuple):

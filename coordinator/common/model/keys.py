@@ -51,6 +51,15 @@ HASH_SPACE = 1 << 64
 """Number of key hashes; the `hi` of the last shard."""
 STRANGERS_USER = "channels.strangers"
 """The system user that greets strangers, and pays for the phone calls of numbers that are not linked."""
+CHANNEL_LINK_PREFIX = "channels/links/"
+CHANNEL_DETAILS_PREFIX = "channels/details/"
+LINK_PREFIXES = (CHANNEL_LINK_PREFIX, CHANNEL_DETAILS_PREFIX)
+"""A user's addresses in the channels. These are ordinary values, so an export has them."""
+ACCESS_PREFIXES = (*LINK_PREFIXES, SECRET_PREFIX, SUSPENDED_KEY)
+"""The rows that decide who may act as a user, and what the user's agent may reach. Connections are among the secrets.
+
+Going back to yesterday's data must not let in whoever was locked out today, so an import leaves these rows as they are.
+"""
 SYSTEM_USER_PREFIX = "channels."
 """Starts every `SYSTEM_USER`. Other users may start with it too."""
 SYSTEM_USER = re.compile(r"channels\.(strangers|directory\.[0-9]+|[a-z][a-z0-9-]*\.(poll|sender\.[0-9a-f]+))")

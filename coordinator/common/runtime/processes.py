@@ -25,6 +25,8 @@ from concurrent.futures import Future
 from functools import partial
 from typing import IO, Any, TypeVar
 
+import psutil
+
 T = TypeVar("T")
 
 STDIN = 0
@@ -170,3 +172,11 @@ class _OutputReader(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._protocol.pipe_connection_lost(STDOUT, exc)
+
+
+def is_alive(process: psutil.Process) -> bool:
+    """Return whether a process is running. Zombies are not: many containers never reap orphans."""
+    try:
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    except psutil.Error:
+        return False

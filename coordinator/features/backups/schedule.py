@@ -21,7 +21,6 @@ from pathlib import Path
 
 from coordinator.api.v1.backup_pb2 import BackupDestination, ScheduledBackup
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
-from coordinator.common.metrics.registry import CLUSTER
 from coordinator.common.model.errors import CoordinatorError, RefusalReason, Refused
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.common.runtime.files import write_durably
@@ -30,7 +29,6 @@ from coordinator.core.machine.state import State
 from coordinator.core.serving import Master, Problem, wait_out_hold
 from coordinator.features.backups.destination import OwnDestination, RemoteDestination, cluster_label
 from coordinator.features.backups.location import is_postdated, oldest_first
-from coordinator.fleet.monitoring.monitor import Monitor
 
 SURVEY_S = 5.0
 """How often the masters are asked for their schedules. It is also the time that workers get to find a new leader."""
@@ -238,18 +236,14 @@ class BackupScheduler:
 
     # Reports
 
-    async def publish(self) -> None:
-        """Keep the metrics current until the term ends, also while a backup hangs."""
-        monitor = self._master.shared(Monitor)
-        while True:
-            await asyncio.sleep(self._master.config.monitoring.interval_s)
-            if self.destinations and self._stored is not None:
-                complete_ms = _newest_ms([each for each in self._stored if not each.is_partial])
-                age_ms = self._master.clock.wall_ms() - complete_ms
-                is_overdue = age_ms > 1_000 * OVERDUE_INTERVALS * self.destinations[0].interval_s
-                monitor.publish(CLUSTER, backup_age=age_ms if complete_ms else None, backup_overdue=float(is_overdue))
-            else:
-                monitor.publish(CLUSTER, backup_age=None, backup_overdue=1.0 if self._have_ended else None)
+    def metrics(self) -> dict[str, float | None]:
+        """Return `backup_age` in milliseconds and `backup_overdue`, or None for what the leader does not know."""
+        if not self.destinations or self._stored is None:
+            return {"backup_age": None, "backup_overdue": 1.0 if self._have_ended else None}
+        complete_ms = _newest_ms([each for each in self._stored if not each.is_partial])
+        age_ms = self._master.clock.wall_ms() - complete_ms
+        is_overdue = age_ms > 1_000 * OVERDUE_INTERVALS * self.destinations[0].interval_s
+        return {"backup_age": age_ms if complete_ms else None, "backup_overdue": float(is_overdue)}
 
     def problems(self, state: State) -> Iterator[Problem]:
         """Yield that the only copy has no backup, or what is wrong with the latest. Only the leader knows either."""

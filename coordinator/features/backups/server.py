@@ -40,9 +40,6 @@ class BackupService(BackupServiceServicer):
 PART = ServerPart(
     services=[Service("coordinator.v1.BackupService", BackupService, add_BackupServiceServicer_to_server)],
     tasks=[lambda master: master.shared(BackupScheduler).remember_destinations()],
-    leader_tasks=[
-        lambda master: master.shared(BackupScheduler).run(),
-        lambda master: master.shared(BackupScheduler).publish(),
-    ],
+    leader_tasks=[lambda master: master.shared(BackupScheduler).run()],
     diagnose=lambda master, state: master.shared(BackupScheduler).problems(state),
 )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordinator.api.v1 import types_pb2
-from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0, TASK_PRIORITY_P5, Loop, TaskDefinition
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0, TASK_PRIORITY_P5, Loop, TaskDefinition, TaskPriority
 from coordinator.common.model import WallMs
 from coordinator.common.model.codec import sorted_pairs
 from coordinator.common.model.cron import (
@@ -19,7 +19,6 @@ from coordinator.common.model.cron import (
     SkippedInterval,
 )
 from coordinator.common.schedule.parser import split_zone
-from coordinator.fleet.tasks.model import parse_priority
 
 _DEFAULT_SPEC = CronJobSpec(id="", schedule="")
 
@@ -77,7 +76,7 @@ def declared_job(task: TaskDefinition) -> CronJobSpec:
 def loop_to_proto(spec: CronJobSpec) -> Loop:
     """Encode the task, schedule and priority of a `fan_out` job, for the workers that schedule each user's runs."""
     zone, cron = split_zone(spec.schedule)
-    priority = parse_priority(f"P{spec.priority_class}")
+    priority = TaskPriority.Value(f"TASK_PRIORITY_P{spec.priority_class}")
     return Loop(task=spec.task, cron=cron.strip(), timezone=zone or spec.time_zone, priority=priority)
 
 

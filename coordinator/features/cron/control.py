@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from coordinator.apps.schedules.loop_jobs import AppJobsControl
 from coordinator.core.control.feature import ControlPart, LeaderContext, Subscription
 from coordinator.core.control.interface import (
     Applied,
@@ -24,7 +23,6 @@ def _controllers(leader: LeaderContext) -> Iterator[Subscription]:
     state, config, tokens = leader.state, leader.config, leader.tokens
     config_jobs = ConfigJobsControl(state, config.cron.jobs, tokens)
     yield Subscription(config_jobs, (Applied, ProposalEnded), config_jobs.problems)
-    yield Subscription(AppJobsControl(state, tokens), (Applied, ProposalEnded))
     ownership = OwnershipControl(state, config.placement, tokens, leader.now, leader.planning)
     yield Subscription(ownership, (Applied, ProposalEnded, PlanReady))
     scheduler = CronControl(state, config, tokens, leader.now, leader.wall)

@@ -13,7 +13,6 @@ from coordinator.common.schedule.parser import format_wall
 from coordinator.core.machine.state import State
 from coordinator.core.placement.projection import is_draining
 from coordinator.features.cron.machine.tables import JOBS, LAUNCH_COUNTS, LAUNCH_TIMES, LAUNCHES
-from coordinator.fleet.tasks.catalog import PIPELINES, TASKS
 
 TIME_AHEAD_MS = 5_000
 """How far the Raft log's time must be ahead of the wall clock for the status to warn, in milliseconds.
@@ -31,10 +30,6 @@ def problems(state: State, now_ms: WallMs) -> list[str]:
         have = "job has" if len(orphans) == 1 else "jobs have"
         found.append(f"{len(orphans)} cron {have} no owner: {format_names(orphans)}")
     found += _blocked_drains(state)
-    defined = {"", *TASKS.of(state), *PIPELINES.of(state)}
-    submitted = {job.spec.task for job in JOBS.of(state).values() if not job.paused}
-    if unknown := sorted(submitted - defined):
-        found.append(f"cron jobs submit unknown tasks: {format_names(unknown)}; see `clusterctl tasks catalog`")
     failed = failing_jobs(state)
     if failed:
         found.append(

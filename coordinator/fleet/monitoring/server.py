@@ -20,6 +20,7 @@ from coordinator.common.metrics.registry import (
 )
 from coordinator.common.model.errors import InvalidRequest, NoLeader, RefusalReason, Refused
 from coordinator.core.serving import Call, Master, ServerPart, Service
+from coordinator.features.backups.schedule import BackupScheduler
 from coordinator.features.policy.machine import effective_config
 from coordinator.fleet.monitoring import capacity
 from coordinator.fleet.monitoring.histograms import availability, queries, store
@@ -181,6 +182,13 @@ def _fill_masters(views: Iterable[cluster_pb2.Master], master: Master) -> None:
             view.host_percent.update(master.shared(Monitor).masters.host_percent(view.id, master.clock.monotonic()))
 
 
+async def _publish_backup_metrics(master: Master) -> None:
+    """Keep the backups' metrics current until the term ends, also while a backup hangs."""
+    while True:
+        await asyncio.sleep(master.config.monitoring.interval_s)
+        master.shared(Monitor).publish(CLUSTER, **master.shared(BackupScheduler).metrics())
+
+
 PART = ServerPart(
     services=[
         Service("coordinator.v1.MetricsService", MetricsService, metrics_pb2_grpc.add_MetricsServiceServicer_to_server)
@@ -196,6 +204,7 @@ PART = ServerPart(
         lambda master: master.shared(Monitor).lead(),
         lambda master: master.shared(Histograms).lead(),
         lambda master: master.shared(Histograms).publish_availability(),
+        _publish_backup_metrics,
     ],
     heartbeat_observers=[
         lambda master: master.shared(Monitor).on_heartbeat,

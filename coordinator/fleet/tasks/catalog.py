@@ -26,7 +26,6 @@ from coordinator.api.v1.catalog_pb2 import (
     AppInstance,
     Catalog,
     DeleteDefinitionsRequest,
-    Loop,
     PipelineDefinition,
     PoolDefinition,
     RegisterApp,
@@ -35,12 +34,14 @@ from coordinator.api.v1.catalog_pb2 import (
 )
 from coordinator.common.model import NodeState
 from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.model.formatting import format_names
 from coordinator.common.model.options import check_id
 from coordinator.common.tls.constraints import allows_pool
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import MachinePart
 from coordinator.core.machine.state import RowChanged, State
 from coordinator.core.machine.table import Index, Table
+from coordinator.features.cron.machine.tables import JOBS, LOOPS
 from coordinator.fleet.tasks.model import CLASSES
 from coordinator.fleet.tasks.ownership import abandoned_names, check_ownership, check_pool_sizes, mark_orphans
 
@@ -57,10 +58,18 @@ TASKS = Table[str, TaskDefinition]("task_definitions", lambda row: row.name, cop
 PIPELINES = Table[str, PipelineDefinition]("pipelines", lambda row: row.name, copy, copy, CatalogChanged)
 POOLS = Table[str, PoolDefinition]("pools", lambda row: row.name, copy, copy, CatalogChanged)
 INSTANCES = Table[str, AppInstance]("app_instances", lambda row: row.id, copy, copy, CatalogChanged)
-LOOPS = Index[str, Loop]("loops", lambda _: {})
-"""The unpaused *loops*, by job id: cron jobs that run a task for many users. The cron feature maintains this index."""
 RELEASE_NUMBERS = Index[str, int]("release_numbers", lambda _: {})
 """The current release of each deployed app. The deployments feature builds and maintains it."""
+
+
+def job_problems(state: State) -> list[str]:
+    """Return a warning if unpaused cron jobs submit tasks that the catalog lacks."""
+    defined = {"", *TASKS.of(state), *PIPELINES.of(state)}
+    submitted = {job.spec.task for job in JOBS.of(state).values() if not job.paused}
+    unknown = sorted(submitted - defined)
+    if not unknown:
+        return []
+    return [f"cron jobs submit unknown tasks: {format_names(unknown)}; see `clusterctl tasks catalog`"]
 
 
 def list_instances(state: State) -> list[AppInstance]:

@@ -28,7 +28,7 @@ from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
 from coordinator.api.v1.task_pb2 import SubmitOutcome, TaskCredential, TaskInfo, TaskSubmission, TaskSubscription
 from coordinator.common.model import check_key, errors, key_hash
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.common.model.formatting import format_names
+from coordinator.common.model.findings import describe_silent
 from coordinator.common.rpc.errors import client_closed, error_of_detail, translate_rpc_errors
 from coordinator.common.rpc.masters import Masters
 from coordinator.common.rpc.outcomes import CallOutcome
@@ -788,12 +788,6 @@ class _Follow:
         if self._subscription:
             self._subscription.close()
             self._subscription = None
-
-
-def describe_silent(shard_ids: Sequence[int]) -> str:
-    """Say which shards did not answer."""
-    names = format_names([str(each) for each in shard_ids])
-    return f"{'shard' if len(shard_ids) == 1 else 'shards'} {names} did not answer"
 
 
 def check_complete(silent_shards: Sequence[int], what: str) -> None:

@@ -9,6 +9,8 @@ from copy import copy
 
 from coordinator.api.v1 import catalog_pb2, cluster_pb2, command_pb2
 from coordinator.api.v1.catalog_pb2_grpc import CatalogServiceServicer, add_CatalogServiceServicer_to_server
+from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
+from coordinator.api.v1.types_pb2 import Node
 from coordinator.common.model import NodeState
 from coordinator.common.model.errors import Forbidden, RefusalReason, Refused
 from coordinator.common.rpc import digests
@@ -16,9 +18,11 @@ from coordinator.common.tls.constraints import allows_gateway, require_pools
 from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, ServerPart, Service, require_leader
+from coordinator.features.cron.machine.tables import LOOPS
 from coordinator.features.policy.machine import POLICY
 from coordinator.fleet.tasks import catalog
 from coordinator.fleet.tasks.ownership import require_cross_user, require_names, require_stages
+from coordinator.fleet.tasks.usage import SharedUsage
 
 SESSION_WAIT_S = 2.0
 SESSION_POLL_S = 0.02
@@ -62,7 +66,7 @@ class CatalogService(CatalogServiceServicer):
 
     def _encode(self, state: State) -> catalog_pb2.GetCatalogResponse:
         """Return the catalog, which is built once per change."""
-        tables = (*catalog.PART.tables, catalog.LOOPS, POLICY, catalog.RELEASE_NUMBERS)
+        tables = (*catalog.PART.tables, LOOPS, POLICY, catalog.RELEASE_NUMBERS)
         sources = (
             state.nodes,
             state.settings.cron_paused,
@@ -149,10 +153,24 @@ def _fill_status(response: cluster_pb2.GetStatusResponse, state: State) -> None:
     response.pools = len(catalog.POOLS.of(state))
 
 
+def _check_constraints(node: Node, constraints: WorkerConstraints, state: State) -> None:
+    listed = catalog.INSTANCES.of(state).get(node.id)
+    if listed and listed.gateway_address and listed.incarnation == node.incarnation and not allows_gateway(constraints):
+        raise Forbidden(f"worker {node.id} still lists a gateway from its earlier constraints; restart it")
+
+
+def _create_usage(master: Master) -> SharedUsage:
+    return SharedUsage()
+
+
 PART = ServerPart(
     services=[Service("coordinator.v1.CatalogService", CatalogService, add_CatalogServiceServicer_to_server)],
     cache_digests={
         digests.CATALOG: lambda master, state, node_id: master.shared(CatalogService).instance_digest(state, node_id)
     },
+    heartbeat_observers=[lambda master: master.shared(_create_usage).on_heartbeat],
+    grant_fillers=[lambda master: master.shared(_create_usage).complete],
+    check_constraints=_check_constraints,
+    problems=lambda state, now_ms: catalog.job_problems(state),
     fill_status=_fill_status,
 )

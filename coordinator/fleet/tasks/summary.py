@@ -10,9 +10,9 @@ from statistics import fmean
 from typing import Any, TypeVar
 
 from coordinator.api.v1.task_pb2 import GetPoolStatsResponse, PoolStats
+from coordinator.common.model.findings import describe_incomplete
 from coordinator.common.model.formatting import format_names
 from coordinator.fleet.tasks.model import CLASSES, DEFAULT_PRIORITY, NO_INSTANCE_ADVICE, QUEUES
-from coordinator.fleet.tasks.router import describe_silent
 
 T = TypeVar("T")
 
@@ -103,11 +103,6 @@ class PoolSummary:
 def describe_balancers(pool: PoolSummary) -> str:
     """Name the algorithms that a pool uses, such as "least_response_time (P1), dynamic_weighted (P2)"."""
     return pool.balancer or ", ".join(f"{balancer} ({name})" for name, balancer in pool.class_balancers.items())
-
-
-def describe_incomplete(silent_shards: Sequence[int]) -> str:
-    """Return the warning for counts or lists that lack some shards, or "" if there are none."""
-    return f"tasks are missing from counts and lists: {describe_silent(silent_shards)}" if silent_shards else ""
 
 
 def summary_to_plain(summary: QueueSummary | PoolSummary) -> dict[str, Any]:

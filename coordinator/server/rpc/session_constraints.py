@@ -5,10 +5,10 @@ from __future__ import annotations
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.session_pb2 import Hello, OpenRequest
 from coordinator.common.model.errors import Forbidden
-from coordinator.common.tls.constraints import allows_gateway, allows_pool, require_value
+from coordinator.common.tls.constraints import allows_pool, require_value
 from coordinator.core.machine.shard_index import shards_naming
 from coordinator.core.machine.state import State
-from coordinator.fleet.tasks.catalog import INSTANCES
+from coordinator.core.serving import server_parts
 
 
 def check_hello(hello: Hello, constraints: WorkerConstraints, state: State) -> None:
@@ -19,9 +19,8 @@ def check_hello(hello: Hello, constraints: WorkerConstraints, state: State) -> N
     require_value(node.id, "zone", node.zone, constraints.zone)
     require_value(node.id, "first_worker", node.first_worker, "")
     require_value(node.id, "labels", dict(node.labels), dict(constraints.labels))
-    listed = INSTANCES.of(state).get(node.id)
-    if listed and listed.gateway_address and listed.incarnation == node.incarnation and not allows_gateway(constraints):
-        raise Forbidden(f"worker {node.id} still lists a gateway from its earlier constraints; restart it")
+    for part in server_parts():
+        part.check_constraints(node, constraints, state)
     if not constraints.holds_shards:
         if any(node.id in shard.replicas for shard in shards_naming(state, node.id)):
             raise Forbidden(f"worker {node.id} still holds shards; drain it before making it an instance")

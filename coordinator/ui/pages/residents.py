@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordinator.apps.residents.formatting import describe_size
-from coordinator.fleet.tasks.router import describe_silent
+from coordinator.common.model.findings import describe_silent
 from coordinator.ui.routing import Action, Context, Done, PageRoute, View
 
 PAGE_ROWS = 50

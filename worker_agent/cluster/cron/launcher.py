@@ -48,8 +48,6 @@ from coordinator.common.model import Clock, Monotonic
 from coordinator.common.model.clock import NO_LEASE
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.threads import in_thread
-from coordinator.fleet.tasks.client import AsyncTasksClient
-from coordinator.fleet.tasks.router import TaskRouter
 from worker_agent.cluster.cron.command import (
     build_arguments,
     build_environment,
@@ -65,12 +63,12 @@ from worker_agent.cluster.cron.output import LaunchKey, LaunchOutputs, RunOutput
 from worker_agent.cluster.cron.program_check import ProgramCheck, ProgramChecker
 from worker_agent.cluster.cron.results import NEVER_RAN, ResultReporter
 from worker_agent.cluster.cron.start_limit import StartLimit, lower_priority_if_crowded
+from worker_agent.cluster.cron.task_launch import LaunchTask
 from worker_agent.common.process.child import OutOfResources, RunProcess
 from worker_agent.common.process.confinement.plan import NO_CONFINEMENT, Confinement
 from worker_agent.common.process.exec_limited import NOT_STARTED_STATUS
 from worker_agent.common.process.finder import OrphanSweeper, RunFinder, kill_runs
 from worker_agent.common.process.watchdog import Watchdog
-from worker_agent.tasks.cron_launches import LoopLaunch, TaskLaunch
 
 _log = logging.getLogger(__name__)
 SHUTDOWN_REASON = "the worker agent is shutting down"
@@ -198,15 +196,14 @@ class Launcher:
         on_report: Callable[[session_pb2.LaunchReport], None],
         has_lease: Callable[[], bool] = lambda: True,
         lease_grace_s: float = 1.0,
-        tasks: AsyncTasksClient | None = None,
-        router: TaskRouter | None = None,
+        launch_task: LaunchTask | None = None,
         confinement: Confinement = NO_CONFINEMENT,
         app_variables: Callable[[], AbstractAsyncContextManager[Mapping[str, str] | None]] | None = None,
     ) -> None:
         """Create a launcher that calls `on_report` on the event loop.
 
         `lease_grace_s` limits graceful shutdown after the lease expires: all processes must be gone before the leader
-        considers the lease expired. `tasks` and `router` are required for jobs that have a task.
+        considers the lease expired. `launch_task` is required for jobs that have a task.
         `app_variables` yields the environment of the app's release, if it has one, for as long as a Python job runs.
         """
         self._worker_id = worker_id
@@ -215,7 +212,7 @@ class Launcher:
         self._clock = clock
         self._on_report = on_report
         self._has_lease = has_lease
-        self._task_client, self._router = tasks, router
+        self._launch_task = launch_task
         self._confinement = confinement
         self._app_variables = app_variables
         self._lease_grace_s = min(lease_grace_s, settings.stop_grace_s)
@@ -524,18 +521,13 @@ class Launcher:
 
     async def _run_task(self, run: CronRun, report: session_pb2.LaunchReport) -> None:
         """Submit the job's task, wait for its end, a timeout or a stop request, and record the outcome in `report`."""
-        assert self._task_client is not None, "pass `tasks` to the Launcher"
-        assert self._router is not None, "pass `router` to the Launcher"
+        assert self._launch_task is not None, "pass `launch_task` to the Launcher"
         if not self._may_start(run, report):
             return
         self._note_start(run, report)
         timeout_s = run.dispatch.spec.timeout_s
         self._report_running(run, report)
-        task = (
-            LoopLaunch(self._router, run.dispatch.spec)
-            if run.dispatch.spec.fan_out
-            else TaskLaunch(self._task_client, run.dispatch, run.output.feed)
-        )
+        task = self._launch_task(run.dispatch, run.output.feed)
         stopped = asyncio.create_task(run.stop.wait())
         try:
             await asyncio.wait({task.outcome, stopped}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)

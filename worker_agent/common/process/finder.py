@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 import psutil
 
+from coordinator.common.runtime.processes import is_alive
 from coordinator.common.runtime.threads import in_thread
 from worker_agent.common.process.watchdog_main import RUN_ID_VARIABLE
 
@@ -178,14 +179,6 @@ def _block_until_exit(processes: list[psutil.Process], timeout_s: float) -> None
     deadline_s = time.monotonic() + timeout_s
     while time.monotonic() < deadline_s and any(is_alive(process) for process in processes):
         time.sleep(0.02)
-
-
-def is_alive(process: psutil.Process) -> bool:
-    """Return whether a process is running. Zombies are not: many containers never reap orphans."""
-    try:
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-    except psutil.Error:
-        return False
 
 
 def signal_all(processes: Iterable[psutil.Process], action: str) -> None:

@@ -17,8 +17,8 @@ import psutil
 from coordinator.common.config.sdk import BrowserSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
+from coordinator.common.runtime.processes import is_alive
 from coordinator.common.runtime.threads import in_thread
-from worker_agent.common.process.finder import is_alive
 from worker_agent.common.sandbox.network import Network
 from worker_agent.common.sandbox.proxy import Proxy
 from worker_agent.runtime.browser.navigation import block_files, proxy_settings

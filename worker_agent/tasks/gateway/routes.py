@@ -29,6 +29,7 @@ from coordinator.common.model.errors import (
     UnknownTask,
     Unreachable,
 )
+from coordinator.common.model.findings import describe_silent
 from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.http.listener import admit_caller, hold_refusal
 from coordinator.common.tls import audit
@@ -38,7 +39,7 @@ from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.fleet.tasks.history import LogLine, Step
 from coordinator.fleet.tasks.model import parse_on_busy, parse_priority
-from coordinator.fleet.tasks.router import TaskRouter, describe_silent
+from coordinator.fleet.tasks.router import TaskRouter
 from coordinator.fleet.tasks.waits import SIGNAL_BYTES_MAX, new_signal, parse_value
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.openapi import openapi_document

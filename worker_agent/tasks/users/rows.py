@@ -17,10 +17,9 @@ from typing import Any
 from coordinator.api.v1.blob_pb2 import BlobChunk
 from coordinator.api.v1.state_pb2 import Item, Mutation, ReadRequest, ScanRequest, WriteRequest
 from coordinator.api.v1.user_pb2 import UserGeneration
-from coordinator.apps.users.access import ACCESS_PREFIXES
 from coordinator.common.model.blob_layout import CHUNK, TRASH, USAGE
 from coordinator.common.model.errors import VersionConflict
-from coordinator.common.model.keys import GENERATION_KEY
+from coordinator.common.model.keys import ACCESS_PREFIXES, GENERATION_KEY
 
 STEP_ROWS = 250
 Send = Callable[[Any], Awaitable[Any]]

@@ -21,7 +21,6 @@ from coordinator.features.cron.codec import (
     launch_to_proto,
     loop_to_proto,
 )
-from coordinator.fleet.tasks import catalog
 
 LAUNCHES_PRUNED_AT_ONCE_MAX = 100
 """Maximum number of old launches that one `put_launch` deletes from a job's history.
@@ -74,7 +73,8 @@ LAUNCH_COUNTS: Index[LaunchState, int] = Index(
     "launch_counts", lambda state: Counter(launch.state for launch in LAUNCHES.of(state).values())
 )
 """Number of kept launches by state. Zero counts are absent."""
-LOOPS = replace(catalog.LOOPS, build=_loops)
+LOOPS: Index[str, Loop] = Index("loops", _loops)
+"""The unpaused *loops*, by job id: cron jobs that run a task for many users."""
 
 
 def require_job(source: State | Draft, job_id: str) -> CronJob:

@@ -12,6 +12,7 @@ from coordinator.common.console.output import join_lines, join_sections, json_te
 from coordinator.common.console.session import now_unix_ms
 from coordinator.common.console.structure import Plain, to_plain
 from coordinator.common.console.table import Column, facts, paragraph, table
+from coordinator.common.model.findings import describe_incomplete
 from coordinator.fleet.tasks.history import LogLine, Overview, Retraction, Step, decode_value, shorten
 from coordinator.fleet.tasks.model import CLASSES, DEFAULT_PRIORITY, NEVER_MS
 from coordinator.fleet.tasks.model_calls import ModelCall
@@ -20,7 +21,6 @@ from coordinator.fleet.tasks.summary import (
     PoolSummary,
     QueueSummary,
     describe_balancers,
-    describe_incomplete,
 )
 from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from coordinator.client import ClusterClient, connect
-from coordinator.fleet.scaling.provisioning.provisioners.local import find_processes
+from coordinator.common.runtime.local_instances import find_processes
 from coordinator.local.machine import Machine, new_cluster, save_config
 from tests.support.forking import run_clusterctl
 from tests.support.serving import Served, loopback_hosts

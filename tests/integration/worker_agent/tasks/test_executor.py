@@ -16,6 +16,7 @@ from opentelemetry.sdk.trace import TracerProvider
 
 from coordinator.client import ClusterClient
 from coordinator.common.model.errors import InvalidArguments
+from coordinator.common.runtime.processes import is_alive
 from coordinator.fleet.tasks.client import TaskHandle
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
@@ -24,7 +25,6 @@ from tests.support.faults.freezing import freeze
 from tests.support.handles import first_output, outcomes
 from tests.support.owners import owner_of
 from tests.support.waiting import WAIT_S, wait_until
-from worker_agent.common.process.finder import is_alive
 from worker_agent.tasks.executor.processes.monitor import BLOCKED_S_MAX
 
 pytestmark = pytest.mark.behaviour

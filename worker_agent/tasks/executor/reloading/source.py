@@ -12,10 +12,10 @@ from pathlib import Path
 
 from coordinator.api.v1.release_pb2 import AppReport, Deployment
 from coordinator.apps.deployments.archive import find_import_root
-from coordinator.apps.deployments.environment import LLM_PREFIX, AppSettings, combine, find_shadowed
+from coordinator.apps.deployments.environment import AppSettings, combine, find_shadowed
 from coordinator.apps.deployments.variables import variables_of_pools
 from coordinator.common.config.env_file import EnvironmentFile, read_env_file
-from coordinator.common.config.environment import PREFIX
+from coordinator.common.config.environment import LLM_PREFIX, PREFIX
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import ConfigError

@@ -14,13 +14,13 @@ from pathlib import Path
 import psutil
 
 from coordinator.common.runtime.files import make_private_directory
+from coordinator.common.runtime.local_instances import DIRECTORY
 from coordinator.fleet.scaling.provisioning.provisioners.interface import (
     CALL_TIMEOUT_S,
     PoolScope,
     ProvisionerError,
     inherited_environment,
 )
-from coordinator.fleet.scaling.provisioning.provisioners.local import DIRECTORY
 
 OUTPUT_BYTES_MAX = 1 << 20
 

@@ -11,24 +11,20 @@ import os
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
 import psutil
 
-from coordinator.common.runtime import signals
 from coordinator.common.runtime.files import make_private_directory, remove_tree
+from coordinator.common.runtime.local_instances import ARGUMENTS, DIRECTORY, find_processes, terminate
+from coordinator.common.runtime.processes import is_alive
 from coordinator.features.auth.enrolment.local_instance import LocalInstance
 from coordinator.fleet.scaling.provisioning.provisioners.interface import PoolScope
 
-DIRECTORY = "_instances"
-"""The subdirectory of the data directory for instances. It is not a valid id, so no daemon's directory has it."""
-ARGUMENTS = ["-m", "worker_agent.main", "--dir"]
 LOGS_KEPT = 20
 """How many log files of removed instances are kept per pool."""
-KILL_TIMEOUT_S = 5.0
 
 
 class LocalProvisioner:
@@ -77,7 +73,7 @@ class LocalProvisioner:
     def stop(self, instance_id: str) -> None:
         directory = self._root / instance_id
         known = self._processes.get(directory)
-        _terminate([known] if known else find_processes(directory).values(), self._scope.stop_timeout_s)
+        terminate([known] if known else find_processes(directory).values(), self._scope.stop_timeout_s)
         with self._lock, suppress(FileNotFoundError):
             self._processes.pop(directory, None)
             remove_tree(directory)  # Its releases may be read-only.
@@ -93,49 +89,3 @@ class LocalProvisioner:
             running = {path for path, process in self._processes.items() if is_alive(process)}
         # The log may quote the application's secrets, so only name it.
         return {path.name: "" if path in running else f"exited; see {path}.log" for path in directories | running}
-
-
-def find_processes(parent: Path) -> dict[Path, psutil.Process]:
-    """Return the running instances at or below a directory, by their own directory."""
-    found, parent = {}, parent.resolve()
-    for process in psutil.process_iter():
-        with suppress(psutil.Error):
-            arguments = process.cmdline()
-            if arguments[-4:-1] == ARGUMENTS and Path(arguments[-1]).is_relative_to(parent):
-                found[process.pid] = Path(arguments[-1]), process, process.ppid()
-    # Between fork and exec, a worker's child has the same command line.
-    return {directory: process for directory, process, parent_id in found.values() if parent_id not in found}
-
-
-def running_instances(data_directory: Path) -> list[psutil.Process]:
-    """Return the processes of a cluster's local instances."""
-    parent = data_directory / DIRECTORY
-    return list(find_processes(parent).values()) if parent.exists() else []
-
-
-def stop_instances(data_directory: Path, timeout_s: float) -> None:
-    """Stop all local instances of a cluster, and kill those that take longer than `timeout_s`."""
-    _terminate(running_instances(data_directory), timeout_s)
-
-
-def is_alive(process: psutil.Process) -> bool:
-    """Return whether the process exists and is not a zombie."""
-    try:
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
-
-
-def _request_stop(process: psutil.Process) -> None:
-    if is_alive(process):  # Also detects a reused process id.
-        signals.send(process.pid)
-
-
-def _terminate(processes: Collection[psutil.Process], timeout_s: float) -> None:
-    for send, wait_s in ((_request_stop, timeout_s), (psutil.Process.kill, KILL_TIMEOUT_S)):
-        for process in processes:
-            with suppress(psutil.NoSuchProcess):
-                send(process)
-        deadline_s = time.monotonic() + wait_s
-        while any(map(is_alive, processes)) and time.monotonic() < deadline_s:
-            time.sleep(0.05)

@@ -13,6 +13,7 @@ import pytest
 
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.model import ManualClock, Monotonic
+from coordinator.common.runtime.processes import is_alive
 from tests.integration.worker_agent.cluster.cron.test_launcher import (
     FAILED,
     SETTINGS,
@@ -25,7 +26,6 @@ from tests.integration.worker_agent.cluster.cron.test_launcher_stops import CANC
 from tests.support.waiting import WAIT_S, eventually
 from worker_agent.cluster.cron.command import token_of
 from worker_agent.cluster.cron.launcher import Launcher
-from worker_agent.common.process.finder import is_alive
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads the state of processes from /proc")
 

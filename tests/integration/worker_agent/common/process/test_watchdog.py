@@ -17,13 +17,14 @@ import psutil
 import pytest
 
 from coordinator.common.model.clock import NO_LEASE, monotonic_s
+from coordinator.common.runtime.processes import is_alive
 from tests.integration.worker_agent.cluster.cron.test_launcher import Desk, find_with_token, script
 from tests.support.faults.freezing import freeze
 from tests.support.waiting import WAIT_S
 from worker_agent.cluster.cron.command import token_of
 from worker_agent.common.process import watchdog, watchdog_main
 from worker_agent.common.process.child import RunProcess
-from worker_agent.common.process.finder import is_alive, wait_for_exit
+from worker_agent.common.process.finder import wait_for_exit
 from worker_agent.common.process.watchdog import Watchdog
 from worker_agent.common.process.watchdog_main import AgentState
 

@@ -14,8 +14,7 @@ from coordinator.common.model.cron import CronJobSpec
 from coordinator.common.model.errors import Refused
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.features.cron.codec import job_spec_to_proto
-from coordinator.features.cron.status import problems
-from coordinator.fleet.tasks.catalog import REGISTRATION_BYTES_MAX, build_catalog
+from coordinator.fleet.tasks.catalog import REGISTRATION_BYTES_MAX, build_catalog, job_problems
 from coordinator.fleet.tasks.ownership import changed_pools, own_part, restoration
 from coordinator.fleet.tasks.server import CatalogService
 from tests.support.drivers.machine import MachineDriver
@@ -216,4 +215,4 @@ def test_status_names_unknown_tasks_of_cron_jobs(driver: MachineDriver, fan_out:
     for name in ("chat", "voice", "chta"):
         spec = job_spec_to_proto(CronJobSpec(name, "@daily", task=name, fan_out=fan_out))
         driver.accept(apply_job=command_pb2.ApplyJob(spec=spec, source="api"))
-    assert "unknown tasks: chta;" in "\n".join(problems(driver.state, driver.time_ms))
+    assert "unknown tasks: chta;" in "\n".join(job_problems(driver.state))

@@ -11,8 +11,8 @@ import pytest
 from coordinator.cli.main import run
 from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.runtime.local_instances import find_processes
 from coordinator.fleet.scaling.provisioning.model import Phase
-from coordinator.fleet.scaling.provisioning.provisioners.local import find_processes
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until
