@@ -20,20 +20,36 @@ from pydantic import AnyUrl, BaseModel
 from coordinator.fleet.tasks.losses import excluded_values, private_data
 
 SCALARS = frozenset({str, int, float, bool, type(None)})
+_STORED_PACKAGES = {"coordinator.fleet": "coordinator.features"}
+"""The stored name of each of our packages or modules that has moved, by its present name.
+
+A class keeps the name under which it was first stored, wherever it lives. So every release finds it, also the
+previous one during a rolling upgrade. tests/data/frozen/ lists the names.
+"""
 
 
 def class_name(kind: type) -> str:
     """Return the name under which a class is stored."""
-    return f"{kind.__module__}:{kind.__qualname__}"
+    module = kind.__module__
+    for present, stored in _STORED_PACKAGES.items():
+        module = _rename(module, old=present, new=stored)
+    return f"{module}:{kind.__qualname__}"
 
 
 def look_up(name: str) -> type | None:
     """Return the class that a loaded module has under a name. One that a function defines has no such name."""
-    module_name, _, qualified_name = name.partition(":")
-    found: object = sys.modules.get(module_name)
+    stored_module, _, qualified_name = name.partition(":")
+    moved = [_rename(stored_module, old=stored, new=present) for present, stored in _STORED_PACKAGES.items()]
+    loaded = (sys.modules[each] for each in (stored_module, *moved) if each in sys.modules)
+    found: object = next(loaded, None)
     for part in qualified_name.split("."):
         found = getattr(found, "__dict__", {}).get(part)  # A module's own `__getattr__` may import.
     return found if isinstance(found, type) else None
+
+
+def _rename(module: str, *, old: str, new: str) -> str:
+    is_inside = module == old or module.startswith(f"{old}.")
+    return new + module.removeprefix(old) if is_inside else module
 
 
 def not_loaded(name: str) -> ValueError:
