@@ -132,7 +132,7 @@ class Worker:
         task.attempts.add(started_unix_ms=world.clock.wall_ms())
         claim = Claim(int(entry.id), entry, task, instance=offer.instance, now_s=world.clock.monotonic())
         self.pool.move(entry, Phase.RUNNING)
-        self.pool.claims[claim] = None
+        self.pool.add_claim(claim)
         offer.instance.claims[claim.id] = claim
         offer.add_unsent(claim)
         world.after(COMMIT_S, partial(self.apply, partial(self._assign, claim)))
@@ -145,7 +145,7 @@ class Worker:
         assignment = dispatch_pb2.TaskAssignment(task_id=entry.id, pool=POOL, user=entry.user, priority=entry.priority)
         claim.instance.send(dispatch_pb2.OwnerMessage(attempt_id=claim.id, assignment=assignment))
         if offer.demand.priority:
-            self.pool.needs_fill = True
+            self.pool.request_fill()
 
     def receive(self, instance: AttachedInstance, data: bytes) -> None:
         """Apply an instance's frame."""
@@ -155,7 +155,7 @@ class Worker:
             instance.confirm(dispatch_pb2.Confirmation(sent_s=frame.sent_s, attempt_ids=frame.held))
         for message in frame.messages:
             claim = instance.claims.pop(message.attempt_id)
-            del self.pool.claims[claim]
+            self.pool.remove_claim(claim)
             if message.is_declined:
                 self._world.counts.declined += 1
                 self.pool.release(claim.entry)

@@ -119,12 +119,11 @@ class Dispatcher:
 
     def _regroup_all(self) -> None:
         for pool in self.pools.values():
-            pool.routing.forget_groups()
-            pool.needs_fill = True
+            pool.regroup_instances()
 
     def _refill_all(self) -> None:
         for pool in self.pools.values():
-            pool.needs_fill = True
+            pool.request_fill()
 
     # Instances
 
@@ -151,7 +150,7 @@ class Dispatcher:
         for request in frame.credits:
             pool = self.pools.get(request.pool)
             if pool and instance.id in pool.routing.offers:
-                pool.pacer.on_instance_round(pool.routing.offers[instance.id], is_background=request.is_background)
+                pool.on_instance_round(instance.id, is_background=request.is_background)
 
     def set_silent(self, instance: AttachedInstance, is_silent: bool) -> None:
         """Stop or resume offering tasks to an instance that is still connected."""

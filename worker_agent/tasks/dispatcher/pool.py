@@ -51,18 +51,21 @@ It bounds how long `fill` blocks the event loop, which also serves heartbeats an
 
 
 class Pool:
-    """The tasks of one pool that are in this worker's memory, and the instances that serve it."""
+    """The tasks of one pool that are in this worker's memory, and the instances that serve it.
+
+    Other modules may read its fields, and change them only through its methods.
+    """
 
     def __init__(self, name: str, settings: PoolSettings, context: PoolContext) -> None:
         self.name = name
         self.settings = settings
         self.context = context
         self.needs_fill = False
-        """Whether `fill` must run. Set it after any change that may let a task start, or alter the demand for slots."""
+        """Whether `fill` must run. See `request_fill`."""
         self.wake_at_s = math.inf
         """The monotonic time at which `fill` must run even if nothing changes."""
         self.claims: dict[Claim, None] = {}
-        """The running attempts, as an ordered set. Their owners add and remove them."""
+        """The running attempts, as an ordered set."""
         self.counts = TaskCounts()
         self.ready = ReadyQueues(context.user_weight)
         self.routing = Routing(settings, context)
@@ -85,7 +88,7 @@ class Pool:
             routing=self.routing,
             damper=SurgeDamper(context.clock, self.claims),
             count_running=self._count_running,
-            on_credit=self._on_credit,
+            on_credit=self.request_fill,
         )
         self.admission = AdmissionControl(
             context, pacer=self.pacer, ready=self.ready, limits=self.limits, meter=self.meter
@@ -176,6 +179,27 @@ class Pool:
                 entry.owner.resume(entry, min(untried))
 
     # Attempts
+
+    def add_claim(self, claim: Claim) -> None:
+        """Count an attempt that has got a slot."""
+        self.claims[claim] = None
+
+    def remove_claim(self, claim: Claim) -> None:
+        """Forget an attempt that has ended."""
+        del self.claims[claim]
+
+    def set_idle(self, entry: QueueEntry, *, is_idle: bool) -> None:
+        """Record that a running task has begun or stopped to wait without using its slot."""
+        self.counts.set_idle(entry, is_idle)
+        self.needs_fill = True
+
+    def on_started(self, claim: Claim) -> None:
+        """Record that a task's handler has started for the first time."""
+        self.meter.on_started(claim, self._clock.wall_ms())
+
+    def on_first_output(self, claim: Claim) -> None:
+        """Record an attempt's first output."""
+        self.meter.on_first_output(claim, self._clock.wall_ms())
 
     def on_progress(self, entry: QueueEntry) -> None:
         """Clear a running task's outage or pause, because it has finished a step or committed."""
@@ -290,13 +314,23 @@ class Pool:
             self.routing.remove_offer(instance_id)
             self.needs_fill = True
 
+    def on_instance_round(self, instance_id: str, *, is_background: bool) -> None:
+        """Renew the credit of an instance that has answered a request for it."""
+        self.pacer.on_instance_round(self.routing.offers[instance_id], is_background=is_background)
+
+    def regroup_instances(self) -> None:
+        """Work out again which instances may run which tasks."""
+        self.routing.forget_groups()
+        self.needs_fill = True
+
     # Filling slots
+
+    def request_fill(self) -> None:
+        """Have `fill` run, after a change that may let a task start or alter the demand for slots."""
+        self.needs_fill = True
 
     def _count_running(self) -> int:
         return len(self.claims) - self.counts.idle
-
-    def _on_credit(self) -> None:
-        self.needs_fill = True
 
     def fill(self) -> None:
         """Claim tasks for the free slots, admit turns, announce the demand that remains, and set `wake_at_s`."""

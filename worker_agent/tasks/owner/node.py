@@ -285,7 +285,7 @@ class TaskNode:
                 if now_s >= attempt.heard_at_s + STALLED_S:
                     is_stalled = True
                     attempt.offer.remove_unsent(attempt)  # Let another shard's task have the slot.
-                    attempt.pool.needs_fill = True
+                    attempt.pool.request_fill()
                 continue
             if is_on_time and self._lose_if_gone(owner, attempt, now_s):
                 continue

@@ -114,7 +114,7 @@ class Leases:
         instance.claimed_s = min(instance.claimed_s, claimed_s)
         instance.send(message)
         if offer.demand.priority:  # The demand that the instance was told of has shrunk.
-            attempt.pool.needs_fill = True
+            attempt.pool.request_fill()
 
     def adopt(self, entry: LiveTask, row: TaskRow) -> None:
         """Take over the attempt in a stored row, if its instance still holds it."""
@@ -138,7 +138,7 @@ class Leases:
             entry.line.held_until_ms = self._clock.wall_ms()
         entry.attempt = attempt
         instance.claims[attempt.id] = attempt
-        pool.claims[attempt] = None
+        pool.add_claim(attempt)
         self.running[attempt] = None
         return attempt
 
@@ -164,7 +164,7 @@ class Leases:
         attempt.is_current = False
         attempt.entry.attempt = None
         del attempt.instance.claims[attempt.id]
-        del attempt.pool.claims[attempt]
+        attempt.pool.remove_claim(attempt)
         del self.running[attempt]
         if attempt.offer:
             attempt.offer.remove_unsent(attempt)

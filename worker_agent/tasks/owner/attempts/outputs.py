@@ -11,7 +11,6 @@ import math
 from collections.abc import Sequence
 
 from coordinator.api.v1.task_pb2 import JournalEntry
-from coordinator.common.model.clock import Clock
 from worker_agent.tasks.owner.store import journal
 from worker_agent.tasks.owner.store.live import OwnerAttempt
 from worker_agent.tasks.owner.subscribers import Subscribers
@@ -21,8 +20,7 @@ from worker_agent.tasks.owner.threads.turns import add_to_draft
 class Outputs:
     """Buffers the output of one shard's attempts."""
 
-    def __init__(self, clock: Clock, subscribers: Subscribers) -> None:
-        self._clock = clock
+    def __init__(self, subscribers: Subscribers) -> None:
         self._subscribers = subscribers
 
     def add(self, attempt: OwnerAttempt, entries: Sequence[JournalEntry]) -> bool:
@@ -33,7 +31,7 @@ class Outputs:
         """
         task = attempt.task
         if attempt.first_output_ms is None:
-            attempt.pool.meter.on_first_output(attempt, self._clock.wall_ms())
+            attempt.pool.on_first_output(attempt)
         if task.thread:
             add_to_draft(attempt, entries)  # Before they join `attempt.unsaved`, or they would count twice.
 

@@ -59,8 +59,7 @@ class Receiver:
         now_ms = self._dispatcher.clock.wall_ms()
         was_idle = bool(attempt.report.idle_since_unix_ms)
         if bool(report.idle_since_unix_ms) != was_idle:
-            attempt.pool.counts.set_idle(attempt.entry, not was_idle)
-            attempt.pool.needs_fill = True
+            attempt.pool.set_idle(attempt.entry, is_idle=not was_idle)
         has_new_fault = report.provider_fault != attempt.report.provider_fault
         is_newly_held_back = report.is_held_back and not attempt.report.is_held_back
         # Copy the report, because a reference to it would keep the whole received frame in memory.
@@ -74,7 +73,7 @@ class Receiver:
         if report.app_version:
             task.attempts[-1].app_version = report.app_version[:VERSION_CHARS_MAX]
         if report.started_unix_ms and not task.started_unix_ms:
-            attempt.pool.meter.on_started(attempt, now_ms)
+            attempt.pool.on_started(attempt)
             attempt.store_soon()
 
         line = attempt.entry.line
@@ -89,7 +88,7 @@ class Receiver:
 
     def _on_provider_fault(self, attempt: OwnerAttempt, now_ms: int) -> None:
         """React to a model call that begins or ends a wait for its provider."""
-        attempt.pool.needs_fill = True
+        attempt.pool.request_fill()
         if attempt.entry.line:  # The tasks behind it get their whole time to live once the wait is over.
             attempt.entry.line.held_until_ms = now_ms
         self._leases.tell_of_obstacle(attempt)
