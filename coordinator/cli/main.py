@@ -55,16 +55,16 @@ COMMANDS = (
 )
 
 SECTIONS = {
-    "Everyday": ("dev", "run", "replay", "chat", "tasks", "deploy", "releases", "env", "status", "ui"),
+    "The cluster": ("status", "masters", "nodes", "shards", "moves", "rebalance", "cron", "state", "blobs", "events"),
+    "Installation and recovery": (
+        "init", "config", "certs", "tokens", "wait", "machines", "backup", "restore", "resume", "windows", "completion",
+    ),
+    "Run an agent": ("dev", "serve", "run", "replay", "chat", "deploy", "releases", "env", "models", "lb"),
+    "Tasks and scaling": ("tasks", "queues", "pools", "scale", "capacity", "bottlenecks"),
+    "Monitoring": ("ui", "alerts", "metrics"),
     "Users and their data": (
-        "users", "threads", "state", "blobs", "secrets", "connections", "schedules", "channels", "residents", "quota",
+        "users", "threads", "secrets", "connections", "schedules", "channels", "residents", "quota",
     ),
-    "Work and scaling": ("queues", "cron", "pools", "scale", "capacity", "bottlenecks"),
-    "Monitoring": ("events", "alerts", "metrics", "models"),
-    "Machines and shards": (
-        "machines", "nodes", "masters", "shards", "moves", "rebalance", "backup", "restore", "resume", "wait",
-    ),
-    "Installation and access": ("serve", "init", "config", "certs", "tokens", "lb", "windows", "completion"),
 }  # fmt: skip
 """The order of `clusterctl --help`."""
 
@@ -129,7 +129,7 @@ def cli(
     \b
     Examples:
       clusterctl status                   # check the cluster's health
-      clusterctl tasks catalog            # list the tasks that can be submitted
+      clusterctl shards list              # show where the data is
       clusterctl state scan alice         # list a user's keys
       clusterctl events --follow          # follow the event log
 

@@ -1,6 +1,6 @@
 """The options of cluster.toml. See `coordinator.common.model.options` for how to declare one.
 
-A feature declares its section in its own `settings.py` and adds one field to `ClusterConfig`. Parsing, validation and
+A feature declares its section in a module of `sections/` and adds one field to `ClusterConfig`. Parsing, validation and
 environment overrides follow from that field. Run `tools/generate` to update tools/docs/reference/options.md.
 """
 
