@@ -21,7 +21,6 @@ from coordinator.common.config.loader import find_daemon_config, load, master_se
 from coordinator.common.config.machine_files import MachineFiles
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError, MasterRemoved
-from coordinator.common.model.extras import check_extra
 from coordinator.common.runtime import logs
 from coordinator.common.runtime.build import build_version, version_option
 from coordinator.common.runtime.data_format import check_daemon_directory
@@ -75,7 +74,6 @@ def main(config_path: Path | None, master_id: str, env_path: Path | None, worker
     immediately. SIGHUP reloads the certificates, the Consul token and the log level.
     """
     try:
-        check_extra("server", "a master")
         env_file = load_env_file(env_path) if env_path else None
         config_path = find_daemon_config(config_path)
         config = load(config_path)
@@ -108,8 +106,10 @@ async def _run(
     """Run the master until a signal or a fatal error."""
     reloader = Reloader(load_config)
     # Imported here: `--version`, `--help` and a faulty configuration should not wait for gRPC.
+    from coordinator.core.serving import check_libraries
     from coordinator.server.daemon import MasterDaemon
 
+    check_libraries(config)
     stop_requested = asyncio.Event()
     on_stop_signal(lambda _: stop_requested.set())
     master = MasterDaemon(config, master_id, machine=machine)

@@ -141,7 +141,6 @@ def main(
         env_file.inherited = {name: value for name, value in env_file.inherited.items() if token.strip() not in value}
     config_path = find_daemon_config(config_path)
     try:
-        check_extra("worker", "a worker")
         if share:
             _take_share(share)
         if join and local_record:
@@ -161,6 +160,8 @@ def main(
         settings = replace(
             settings, app=app or settings.app, pools=pools or settings.pools, stateless=stateless or settings.stateless
         )
+        if settings.app:
+            check_extra("worker", f"running the app {settings.app}")
         logs.configure(config.logging, worker_id)
         # Hide only a file with the worker's own secrets. Any other may be the `.env` that the app itself loads.
         if env_file and any(is_secret(name) for name in read_env_file(env_file.path)):

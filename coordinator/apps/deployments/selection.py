@@ -16,26 +16,27 @@ import subprocess
 from collections.abc import Collection, Iterator, Sequence
 from enum import Enum
 from fnmatch import fnmatchcase
+from functools import lru_cache
 from pathlib import Path
-from typing import NamedTuple
-
-from pathspec import GitIgnoreSpec
+from typing import TYPE_CHECKING, NamedTuple
 
 from coordinator.common.model.errors import DefiniteError
+from coordinator.common.model.extras import requires_extra
+
+if TYPE_CHECKING:
+    from pathspec import GitIgnoreSpec
 
 IGNORE_NAME = ".deployignore"
 ADVICE = f"move it, or list it in {IGNORE_NAME}"
 _GIT_IGNORE_NAMES = (".git/info/exclude", ".gitignore")
-_CLUTTER = GitIgnoreSpec.from_lines(
-    [
-        *(".git", ".hg", ".svn", ".jj"),
-        *("__pycache__", ".*_cache/"),
-        "*.__path_hook__",  # The confinement creates it beside the app, for a package from `pip install -e`.
-    ]
+_CLUTTER = (
+    *(".git", ".hg", ".svn", ".jj"),
+    *("__pycache__", ".*_cache/"),
+    "*.__path_hook__",  # The confinement creates it beside the app, for a package from `pip install -e`.
 )
 """No app misses these, so they are not even listed as ignored."""
-_SETTINGS = GitIgnoreSpec.from_lines(["*.env", ".env[._-]*", ".envrc", "cluster.toml"])
-_LOGS = GitIgnoreSpec.from_lines(["*.log", "nohup.out"])
+_SETTINGS = ("*.env", ".env[._-]*", ".envrc", "cluster.toml")
+_LOGS = ("*.log", "nohup.out")
 """They may quote users, and would make a directory differ from its release."""
 _FOREIGN_MARKERS = ("pyvenv.cfg", "conda-meta", "serve.json", "quickstart.json")
 """A directory with one of these is a virtual environment or a cluster's own, whatever its name."""
@@ -130,7 +131,7 @@ class Selection:
         )
         for path in sorted(directory.iterdir()):
             name = _pattern_name(path, self._root)
-            if _CLUTTER.match_file(name):
+            if _compile(_CLUTTER).match_file(name):
                 continue
             reason = self._reason_to_omit(path, rules)
             if reason and not self._has_exceptions(path, reason, rules):
@@ -164,7 +165,7 @@ class Selection:
         is_ignored_by_git = _is_ignored(path, rules.git)
         if is_ignored_by_git is not None:
             return Reason.GIT_IGNORE if is_ignored_by_git else None
-        return Reason.LOG if _LOGS.match_file(path.name) else None
+        return Reason.LOG if _compile(_LOGS).match_file(path.name) else None
 
     def _has_exceptions(self, path: Path, reason: Reason, rules: _Rules) -> bool:
         """Return whether to enter a directory that is out. Most are not entered, as they may be huge or unreadable."""
@@ -176,7 +177,11 @@ class Selection:
 
     def _is_never_packed(self, path: Path) -> bool:
         name = _pattern_name(path, self._root)
-        if _CLUTTER.match_file(name) or _SETTINGS.match_file(name) or any(map(path.is_relative_to, self._left_out)):
+        if (
+            _compile(_CLUTTER).match_file(name)
+            or _compile(_SETTINGS).match_file(name)
+            or any(map(path.is_relative_to, self._left_out))
+        ):
             return True
         return os.path.isdir(path) and any(os.path.exists(path / marker) for marker in _FOREIGN_MARKERS)
 
@@ -232,7 +237,7 @@ def _read_ignore_files(directory: Path, names: Sequence[str]) -> Iterator[_Ignor
         lines = path.read_text(encoding="utf-8-sig", errors="replace").splitlines()
         negations = [line.removeprefix("!").rstrip() for line in lines if line.startswith("!")]
         try:
-            yield _IgnoreFile(directory, GitIgnoreSpec.from_lines(lines), negations)
+            yield _IgnoreFile(directory, _compile(tuple(lines)), negations)
         except ValueError as error:
             raise CannotPack(f"{path}: {error}; correct that line") from None
 
@@ -249,3 +254,11 @@ def _is_ignored(path: Path, ignore_files: Sequence[_IgnoreFile]) -> bool | None:
 def _pattern_name(path: Path, directory: Path) -> str:
     name = path.relative_to(directory).as_posix()
     return f"{name}/" if os.path.isdir(path) else name
+
+
+@lru_cache
+def _compile(patterns: tuple[str, ...]) -> GitIgnoreSpec:
+    with requires_extra("worker", "deploying an app"):
+        from pathspec import GitIgnoreSpec
+
+    return GitIgnoreSpec.from_lines(patterns)

@@ -26,7 +26,6 @@ from coordinator.common.console.session import Command, Group, Session, pass_ses
 from coordinator.common.console.structure import Plain
 from coordinator.common.console.table import facts, paragraph
 from coordinator.common.model.errors import ConfigError, CoordinatorError
-from coordinator.common.model.extras import check_extra
 from coordinator.common.rpc.locator import StrPath
 from coordinator.core.machine.backup import (
     RestoreOptions,
@@ -86,7 +85,6 @@ def restore_cluster(
       clusterctl restore cluster s3://backups/fleet ~/fleet --identity key --ca authority.crt
       clusterctl restore cluster ~/state.backup ~/fleet --config old/cluster.toml
     """
-    check_extra("server", "a cluster")
     session.config_path = config_path or session.config_path
     fallback = session.load_config() if session.config_path else None
     directory = directory.absolute()

@@ -4,33 +4,28 @@ from __future__ import annotations
 
 import shlex
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
 
 from coordinator.common.model.errors import ConfigError
 
-_WORKER_MODULES = (
-    "ag_ui",
-    "aiohttp",
-    "consul",
-    "genai_prices",
-    "grpc_health",
-    "grpc_reflection",
-    "jsonschema_rs",
-    "mcp_types",
-    "PIL",
-)
+_WORKER_MODULES = ("ag_ui", "genai_prices", "jsonschema_rs", "markdownify", "mcp_types", "pathspec", "PIL")
 EXTRA_MODULES = {
     "worker": _WORKER_MODULES,
     "server": (*_WORKER_MODULES, "apprise", "jinja2", "numpy", "plotly", "watchfiles"),
 }
 
 
-def check_extra(extra: str, feature: str) -> None:
-    """Raise ConfigError unless an extra is installed, so that a daemon fails at startup and not at a later import."""
-    with requires_extra(extra, feature):
-        if missing := [name for name in EXTRA_MODULES[extra] if find_spec(name) is None]:
+def check_extra(extra: str, feature: str, *, modules: Collection[str] = ()) -> None:
+    """Raise ConfigError unless an extra is installed, so that a daemon fails at startup and not at a later import.
+
+    Args:
+        modules: Those of the extra's modules that the feature needs. By default, all.
+    """
+    missing = [name for name in modules or EXTRA_MODULES[extra] if find_spec(name) is None]
+    if missing:
+        with requires_extra(extra, feature):
             raise ImportError(f"no module named {missing[0]!r}")
 
 

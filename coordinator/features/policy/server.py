@@ -12,7 +12,7 @@ from coordinator.api.v1.policy_pb2_grpc import PolicyServiceServicer, add_Policy
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError, CoordinatorError, InvalidRequest
-from coordinator.core.serving import Call, Master, ServerPart, Service, require_leader
+from coordinator.core.serving import Call, Master, ServerPart, Service, check_libraries, require_leader
 from coordinator.features.policy.difference import compare
 from coordinator.features.policy.machine import effective_config, stored_policy
 from coordinator.features.policy.model import Policy, read_applied
@@ -40,6 +40,7 @@ class PolicyService(PolicyServiceServicer):
         try:
             policy = read_applied(request.policy, report)
             report.raise_if_invalid()
+            check_libraries(policy.override(self._master.config))
         except ConfigError as error:
             raise InvalidRequest(f"the leader cannot use this configuration: {error}") from None
         # Encoding it again keeps everything else, such as backup.url, out of the log.

@@ -29,8 +29,8 @@ from tools.dev.environment import ROOT, run_uv, source_files
 pytestmark = [pytest.mark.release, pytest.mark.timeout(20 * WAIT_S)]
 
 NOBODY = 65534
-CALLER_BYTES_MAX = 115e6
-"""It takes 106 MB with bytecode. The bound is to notice a heavy dependency, such as NumPy, outside the extras."""
+PLAIN_BYTES_MAX = 135e6
+"""The bound is to notice a heavy dependency, such as NumPy, outside the extras."""
 CLASSIFIERS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
 PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(CLASSIFIERS))
 AGENT = """
@@ -200,15 +200,10 @@ def test_an_installation_works(wheel: Path, version: str) -> None:
 
     caller = account.install(python, "caller", str(wheel), bytecode="--compile")
     size = sum(each.stat().st_size for each in (caller.parent / "lib").rglob("*") if each.is_file())
-    assert size < CALLER_BYTES_MAX
-    for extra, program, argument in [
-        ("server", "coordinator", "--id=m1"),
-        ("server", "clusterctl", "dev"),
-        ("server", "clusterctl", "ui"),
-        ("worker", "worker-agent", "--id=w1"),
-    ]:
-        [line] = account.run(caller / program, argument, status=1).splitlines()
-        assert f"install 'fleet-coordinator[{extra}]'" in line
+    assert size < PLAIN_BYTES_MAX
+    for command in ("dev", "ui"):
+        [line] = account.run(caller / "clusterctl", command, status=1).splitlines()
+        assert "install 'fleet-coordinator[server]'" in line
 
     clusterctl = account.install(python, "server", f"{wheel}[server]") / "clusterctl"
     account.run(clusterctl, "dev", "check")

@@ -10,7 +10,6 @@ from typing import Any
 
 from coordinator.apps.threads.calls import File
 from coordinator.common.model.errors import Forbidden
-from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.options import DAY_S
 from worker_agent.channels.base import WebhookChannel
 from worker_agent.channels.formatting.parsing import link_note
@@ -55,10 +54,9 @@ class Telegram(WebhookChannel):
 
         Raises:
             ValueError: The token or the secret is malformed.
-            ConfigError: The telegram extra is not installed.
         """
-        with requires_extra("telegram", "Telegram"):
-            from worker_agent.channels.telegram.api import BotClient
+        from worker_agent.channels.telegram.api import BotClient  # It loads aiohttp.
+
         if not re.fullmatch(r"[0-9]+:[\w-]+", token, re.ASCII):
             raise ValueError("invalid Telegram token; use the one from @BotFather, which looks like 123456:ABC-def")
         if secret and not re.fullmatch(r"[\w-]{16,256}", secret, re.ASCII):

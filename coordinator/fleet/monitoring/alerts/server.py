@@ -13,8 +13,10 @@ from prometheus_client.registry import Collector
 
 from coordinator.api.v1.alert_pb2_grpc import add_AlertServiceServicer_to_server
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import WallMs
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.model.extras import check_extra
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master, MetricsContext, ServerPart, Service
 from coordinator.fleet.monitoring.alerts.cron_metrics import MissedLaunches, publish_cron_metrics
@@ -82,9 +84,15 @@ def _problems(state: State, now_ms: WallMs) -> Iterator[str]:
             yield f"alert rule {rule.name} is invalid in this release: {key} {problem}"
 
 
+def _check_libraries(config: ClusterConfig) -> None:
+    for name in config.alerts.urls:
+        check_extra("server", f"the alert channel {name}", modules=["apprise"])
+
+
 PART = ServerPart(
     services=[Service("coordinator.v1.AlertService", AlertService, add_AlertServiceServicer_to_server)],
     leader_tasks=[publish_cron_metrics, evaluate_rules, deliver_notifications],
+    check_libraries=_check_libraries,
     register_metrics=_register_metrics,
     problems=_problems,
     diagnose=lambda master, state: alert_problems(

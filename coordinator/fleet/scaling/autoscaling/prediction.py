@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from coordinator.api.v1.scaling_pb2 import DemandForecast
 from coordinator.common.config.sections.scaling import PoolScalingSettings
+from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.options import DAY_S
 from coordinator.fleet.scaling.autoscaling.deciding.inputs import FORECAST_HORIZON_S
 
@@ -30,14 +31,16 @@ class Predictor:
 
     @cached_property
     def _forecaster(self) -> Forecaster:
-        from coordinator.fleet.scaling.autoscaling.forecast import Forecaster
+        # A master may have joined a cluster whose applied policy asks for forecasts.
+        with requires_extra("server", "a forecast"):
+            from coordinator.fleet.scaling.autoscaling.forecast import Forecaster
 
         return Forecaster(STEP_S, FORECAST_HORIZON_S, self._uses_lstm)
 
     def predict(self, history: Sequence[tuple[int, float]], now_ms: int) -> DemandForecast:
         """Forecast from (start of a minute in Unix ms, mean) pairs, ignoring the unfinished minute.
 
-        Blocks while training. Raises ConfigError if the lstm extra is needed but missing.
+        Blocks while training. Raises ConfigError if an extra is missing.
         """
         forecast = None
         if len(history) >= SAMPLES_MIN:

@@ -6,7 +6,9 @@ from coordinator.api.v1 import scaling_pb2, scaling_types_pb2
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.scaling_pb2_grpc import ScalingServiceServicer, add_ScalingServiceServicer_to_server
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
+from coordinator.common.model.extras import check_extra
 from coordinator.common.model.scaling import Cause
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, Problem, ServerPart, Service, require_leader
@@ -134,8 +136,15 @@ def _diagnose(master: Master, state: State) -> list[Problem]:
     return [Problem(error, is_critical=False) for error in find_unknown_pools(master.config, state, pools).values()]
 
 
+def _check_libraries(config: ClusterConfig) -> None:
+    for pool in config.scaling.pools:
+        if pool.forecast != "off":
+            check_extra("server", f'scaling.pools.{pool.name}.forecast = "{pool.forecast}"', modules=["numpy"])
+
+
 PART = ServerPart(
     services=[Service("coordinator.v1.ScalingService", ScalingService, add_ScalingServiceServicer_to_server)],
     leader_tasks=[lambda master: master.shared(ScalingLeader).run()],
+    check_libraries=_check_libraries,
     diagnose=_diagnose,
 )

@@ -8,39 +8,63 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.common.config.loader import render
 from coordinator.common.model.extras import EXTRA_MODULES
+from coordinator.local.local_cluster import make_config
+
+HIDE_EXTRAS = f"import sys; sys.modules.update(dict.fromkeys({EXTRA_MODULES['server']}))\n"
+POOL = "[scaling.pools.default]\ninstances_max = 2\n"
+CHANNEL = '[alerts.channels.slack]\nurl = "json://127.0.0.1:1"\n'
 
 
-def run_with(installed: str, code: str) -> subprocess.CompletedProcess[str]:
-    missing = set(EXTRA_MODULES["server"]) - set(EXTRA_MODULES.get(installed, ()))
-    script = f"import sys; sys.modules.update(dict.fromkeys({missing}))\n{code}"
-    return subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+def run_without_extras(code: str, directory: Path | None = None) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([sys.executable, "-c", HIDE_EXTRAS + code], capture_output=True, text=True, cwd=directory)
 
 
-def test_callers_and_workers_import_only_their_own_libraries() -> None:
-    """A caller has the client, the SDK and every command of clusterctl, and a worker needs nothing of a master's."""
-    caller = "import coordinator.client, worker_agent.testing, worker_agent.testing.foreground\n"
-    caller += "from coordinator.cli.main import COMMANDS, resolve\n"
-    assert not run_with("", caller + "for each in COMMANDS: resolve(each.target)").stderr
-    assert not run_with("worker", "import worker_agent.main, worker_agent.daemon.agent").stderr
+def test_the_daemons_the_sdk_and_every_command_import_without_extras() -> None:
+    code = """
+import coordinator.client, coordinator.server.daemon, worker_agent.daemon.agent, worker_agent.tasks.assembly
+import worker_agent.testing, worker_agent.testing.foreground
+from coordinator.cli.main import COMMANDS, resolve
+from coordinator.common.feature_list import load_parts
+for each in COMMANDS: resolve(each.target)
+for layer in ("machine", "control", "server", "roles"): load_parts(layer)
+"""
+    assert not run_without_extras(code).stderr
 
 
 @pytest.mark.parametrize(
-    ("installed", "package", "argument", "needed"),
+    "module",
+    ["coordinator.core.placement.ring", "coordinator.core.raft.node", "worker_agent.cluster.replication.replica"],
+)
+def test_the_core_loads_no_feature(module: str) -> None:
+    done = run_without_extras(f"import {module}; print(*sys.modules)")
+    features = ("coordinator.features", "coordinator.fleet", "coordinator.apps", "worker_agent.tasks")
+    assert module in done.stdout.split(), done.stderr
+    assert [each for each in done.stdout.split() if each.startswith(features)] == []
+
+
+@pytest.mark.parametrize(
+    ("package", "arguments", "settings", "what", "extra"),
     [
-        ("", "worker_agent", "--id=w1", "worker"),
-        ("worker", "coordinator.server", "--id=m1", "server"),
-        ("worker", "coordinator.cli", "ui", "server"),
-        ("worker", "coordinator.cli", "dev", "server"),
+        ("worker_agent", ["--id=w1", "--app=my_agent:app"], "", "running the app my_agent:app", "worker"),
+        ("coordinator.server", ["--id=m1"], CHANNEL, "the alert channel slack", "server"),
+        ("coordinator.server", ["--id=m1"], POOL, 'scaling.pools.default.forecast = "regression"', "server"),
+        ("coordinator.cli", ["ui"], "", "the dashboard", "server"),
+        ("coordinator.cli", ["dev"], "", "a local cluster", "server"),
     ],
 )
 @pytest.mark.full
-def test_a_missing_extra_is_one_line_at_start_up(installed: str, package: str, argument: str, needed: str) -> None:
+def test_a_missing_extra_is_one_line_at_start_up(
+    tmp_path: Path, package: str, arguments: list[str], settings: str, what: str, extra: str
+) -> None:
     """A master would otherwise notice only with its first alert or forecast."""
-    done = run_with(installed, f"sys.argv[1:] = [{argument!r}]; from {package}.main import main; main()")
+    (tmp_path / "cluster.toml").write_text(f"{render(make_config(1, 1))}\n{settings}")
+    done = run_without_extras(f"sys.argv[1:] = {arguments}; from {package}.main import main; main()", tmp_path)
     [line] = done.stderr.splitlines()
     assert done.returncode == 1
-    assert line.endswith(f"run `pip --python {sys.executable} install 'fleet-coordinator[{needed}]'`")
+    assert f"{what} needs the {extra} extra" in line
+    assert line.endswith(f"run `pip --python {sys.executable} install 'fleet-coordinator[{extra}]'`")
 
 
 @pytest.mark.parametrize(
@@ -67,7 +91,7 @@ try:
 finally:
     print(sys.modules.keys() & {{"agents", "deepagents", "langgraph", "pydantic_ai"}})
 """
-    done = run_with("server", script)
+    done = subprocess.run([sys.executable, "-c", f"import sys{script}"], capture_output=True, text=True)
     assert done.stdout == "set()\n"
     assert (
         f"not tested with {framework} {version}; run `pip --python {sys.executable} install '{framework}<"

@@ -1,10 +1,11 @@
-"""Follow the guide that builds a cluster by hand, with real Consul and grpcurl, and the ports that it names."""
+"""Follow the guide that builds a cluster by hand, on an installation without extras, with real Consul and grpcurl."""
 
 import os
 import re
 import shutil
 import subprocess
 import sys
+from importlib.metadata import distributions
 from pathlib import Path
 
 import pytest
@@ -14,10 +15,14 @@ from tests.support.samples import block, blocks
 from tests.support.servers.programs import GRPCURL, require_program
 from tests.support.terminal import Terminal, search_path
 from tests.support.waiting import WAIT_S
-from tools.dev.environment import ROOT
+from tools.dev.environment import ROOT, source_copy
 
 UNSHARE = ["unshare", "--map-root-user", "--net", "--mount-proc", "--pid", "--kill-child"]
 """The fixed ports are free in these namespaces, and every process in them ends with the shell."""
+OTHER_LAYERS_LIBRARIES = {
+    *("ag-ui-protocol", "apprise", "beautifulsoup4", "genai-prices", "jinja2", "jsonschema_rs", "markdownify"),
+    *("mcp-types", "numpy", "pathspec", "plotly", "watchfiles"),
+}
 
 
 @pytest.mark.campaign
@@ -36,13 +41,21 @@ def test_a_cluster_is_built_by_hand(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.chdir(tmp_path)
 
+    install, find_programs = blocks("deploy/by-hand.md", "Before you start")
+    with source_copy(ROOT) as copy:  # pip would leave its build directory in the checkout.
+        Terminal.local(tmp_path).run(install.replace("/path/to/checkout", str(copy)))
+    installed = {each.name.lower() for each in distributions(path=list(map(str, tmp_path.glob(".venv/lib/*/*"))))}
+    assert "pysyncobj" in installed
+    assert not installed & OTHER_LAYERS_LIBRARIES
+
     writer, join = blocks("deploy/by-hand.md", "5. Join a worker, and watch shards move")
     Path("cluster.toml").write_text(block("deploy/by-hand.md", "1. Describe the cluster"))
     Path("writer.py").write_text(writer)
     _, *readme_scripts = blocks("README.md", "Use the cluster")
     steps = [
-        "ip link set lo up",
-        block("deploy/by-hand.md", "Before you start"),
+        "exec 2>&1; ip link set lo up",
+        ". .venv/bin/activate",
+        find_programs,
         block("deploy/by-hand.md", "2. Issue the certificates"),
         block("deploy/by-hand.md", "3. Start Consul and the masters"),
         block("deploy/by-hand.md", "4. Start two workers"),
@@ -58,6 +71,7 @@ def test_a_cluster_is_built_by_hand(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     output = Terminal(UNSHARE).run("\n".join(steps).replace("/path/to/checkout", str(ROOT)))
     sys.stdout.write(output)
 
+    assert f"using {tmp_path}/.venv/bin/clusterctl" in output
     assert "w3-" in Path("joined.json").read_text()
     assert re.search(r"w3 joined in .*: 4 shards", output)
     assert re.search(r"(?m)^[1-9]\d* writes, 0 missing$", output)

@@ -20,7 +20,7 @@ from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.tls import audit
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, VALUE_BYTES_MAX, split_reference
 from coordinator.features.blobs.remote import RemoteBlobs
-from coordinator.fleet.tasks.schemas import compile_schema
+from coordinator.fleet.tasks.schemas import check_validator, compile_schema
 from worker_agent.common.argument_cost import TOO_COSTLY, is_cheap
 from worker_agent.common.fair_lock import FairLock
 from worker_agent.tasks.owner.admission import submitted_definition
@@ -85,6 +85,7 @@ class ArgumentChecker:
         definition = submitted_definition(submission, catalog)
         name = definition.name
         schema = definition.arguments_schema
+        check_validator()  # The child process could not say why it fails.
         text = submission.arguments or "{}"
         large = split_reference(text)
         if large:
