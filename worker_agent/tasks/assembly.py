@@ -34,9 +34,11 @@ from coordinator.api.v1 import (
 from coordinator.api.v1.session_pb2 import NodeMetrics
 from coordinator.apps.deployments.storage import ArchiveStorage
 from coordinator.client import AsyncClusterClient
+from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.background import run_in_background
 from coordinator.common.runtime.threads import in_thread
 from coordinator.features.auth.tokens.verifier import TokenVerifier
+from coordinator.fleet.tasks.schemas import check_validator
 from worker_agent.cluster.assembly import ClusterParts, TaskHooks
 from worker_agent.cluster.blobs.service import BlobService
 from worker_agent.cluster.context import WorkerContext
@@ -83,6 +85,15 @@ def create_task_hooks(client: AsyncClusterClient, executor: Executor | None) -> 
     )
 
 
+def _find_missing_extra() -> str:
+    """Return why this worker cannot accept tasks, or "". That is no problem until the cluster has an app."""
+    try:
+        check_validator()
+    except ConfigError as error:
+        return str(error)
+    return ""
+
+
 class TaskParts:
     """A worker's owners, the gRPC services around them, its gateway and its executor. Implements `TaskLayerParts`."""
 
@@ -105,6 +116,7 @@ class TaskParts:
         self._releases = releases
         self.executor = executor
         self.unserved = Unserved()
+        self._missing_extra = _find_missing_extra()
 
         # Who is calling.
         self._issuer = Issuer(config.sign_in, context.clock) if config.sign_in.issuer else None
@@ -300,6 +312,9 @@ class TaskParts:
     def _fill_metrics(self, metrics: NodeMetrics) -> None:
         metrics.refuses_turns = self.owners.refuses_turns
         metrics.source_problems.extend(self._sources.problems)
+        catalog = self._client.task_router.catalog.current
+        if self._missing_extra and catalog and catalog.tasks:
+            metrics.source_problems.append(f"{self._node.id} refuses the tasks of its shards: {self._missing_extra}")
         executor = self.executor
         if executor is None:
             return

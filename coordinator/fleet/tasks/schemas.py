@@ -13,7 +13,7 @@ from coordinator.common.model.extras import check_extra
 @cache
 def check_validator() -> None:
     """Raise ConfigError if schemas cannot be compiled here. A worker without an app can start without the library."""
-    check_extra("worker", "a worker whose shards hold tasks", modules=["jsonschema_rs"])
+    check_extra("worker", "checking a task's arguments", modules=["jsonschema_rs"])
 
 
 @lru_cache(1024)

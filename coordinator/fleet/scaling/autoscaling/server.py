@@ -7,7 +7,7 @@ from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.scaling_pb2_grpc import ScalingServiceServicer, add_ScalingServiceServicer_to_server
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
+from coordinator.common.model.errors import ConfigError, InvalidRequest, RefusalReason, Refused
 from coordinator.common.model.extras import check_extra
 from coordinator.common.model.scaling import Cause
 from coordinator.core.machine.state import State
@@ -132,8 +132,14 @@ class ScalingService(ScalingServiceServicer):
 
 
 def _diagnose(master: Master, state: State) -> list[Problem]:
-    pools = [each.name for each in effective_config(master.config, state).scaling.pools]
-    return [Problem(error, is_critical=False) for error in find_unknown_pools(master.config, state, pools).values()]
+    config = effective_config(master.config, state)
+    pools = [each.name for each in config.scaling.pools]
+    errors = list(find_unknown_pools(master.config, state, pools).values())
+    try:
+        _check_libraries(config)  # The policy may have been applied while another master led.
+    except ConfigError as error:
+        errors.append(f"{master.self_id}: {error}")
+    return [Problem(error, is_critical=False) for error in errors]
 
 
 def _check_libraries(config: ClusterConfig) -> None:

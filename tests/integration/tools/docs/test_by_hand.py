@@ -46,6 +46,7 @@ def test_a_cluster_is_built_by_hand(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         Terminal.local(tmp_path).run(install.replace("/path/to/checkout", str(copy)))
     installed = {each.name.lower() for each in distributions(path=list(map(str, tmp_path.glob(".venv/lib/*/*"))))}
     assert "pysyncobj" in installed
+    assert len(installed) <= 55
     assert not installed & OTHER_LAYERS_LIBRARIES
 
     writer, join = blocks("deploy/by-hand.md", "5. Join a worker, and watch shards move")
