@@ -50,9 +50,9 @@ from coordinator.core.serving import MetricsContext, server_parts
 from coordinator.features.auth.access import guard
 from coordinator.features.auth.access.server import AccessService
 from coordinator.server.leader import LeaderDriver
-from coordinator.server.rpc.admission import AdmissionControl
 from coordinator.server.rpc.base import ClusterParts
 from coordinator.server.rpc.batch import BatchServicer
+from coordinator.server.rpc.call_limits import AdmissionControl
 from coordinator.server.rpc.cluster import ClusterServicer
 from coordinator.server.rpc.context import MasterContext
 from coordinator.server.rpc.forward import Forwarder, MasterChannels

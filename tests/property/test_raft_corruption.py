@@ -21,7 +21,7 @@ from coordinator.common.model.errors import CorruptData
 from coordinator.core.machine.state import State
 from coordinator.core.raft.protocol.entry import is_command, payload_of, stamp, time_of
 from coordinator.core.raft.storage.files import ADVICE, SNAPSHOT_NAME
-from coordinator.core.raft.storage.journal import RaftEntry, RaftLog
+from coordinator.core.raft.storage.log import RaftEntry, RaftLog
 from coordinator.core.raft.storage.snapshot import Snapshot, SnapshotStore, encode_file
 from coordinator.core.raft.storage.vote import VOTE_NAME, VoteFile
 from tests.support.raft.machine import MACHINE, applied, command

@@ -145,7 +145,7 @@ def directories(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Iterator[P
     """Yield fresh directories with fsync disabled, since these tests do not simulate power loss."""
     patch = pytest.MonkeyPatch()
     patch.setattr(os, "fsync", lambda descriptor: None)
-    patch.setattr("coordinator.core.raft.storage.journal._fdatasync", lambda descriptor: None)
+    patch.setattr("coordinator.core.raft.storage.log._fdatasync", lambda descriptor: None)
     base = tmp_path_factory.mktemp("masters")
     numbered = (base / str(number) for number in itertools.count())
 

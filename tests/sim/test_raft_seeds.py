@@ -18,7 +18,7 @@ import pytest
 from coordinator.core.raft import RaftNode
 from coordinator.core.raft.protocol.consensus import Consensus
 from coordinator.core.raft.protocol.elections import Elections
-from coordinator.core.raft.storage.journal import RaftLog
+from coordinator.core.raft.storage.log import RaftLog
 from coordinator.core.raft.transport.link import PeerLink
 from coordinator.core.raft.transport.peers import PeerTransport
 from tests.sim.raft.disk import DiskFile

@@ -4,7 +4,7 @@ import mmap
 import sys
 from pathlib import Path
 
-from worker_agent.tasks.gateway import pacing
+from worker_agent.tasks.gateway import rate_limit as pacing
 
 _FILE = "charged_us"
 

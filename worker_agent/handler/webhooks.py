@@ -12,7 +12,7 @@ from worker_agent.common.protocol.requests import Response
 from worker_agent.handler.loader import locate_error_type
 from worker_agent.sdk.app import App
 from worker_agent.webhooks import Outcome, Reply, WebhookRequest
-from worker_agent.webhooks.relay import RelayVerifier
+from worker_agent.webhooks.call_socket import RelayVerifier
 
 
 async def serve_webhook(app: App, command: WebhookCommand) -> Response:

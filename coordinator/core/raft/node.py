@@ -37,7 +37,7 @@ from coordinator.core.raft.protocol.voter_identity import VoterIdentity
 from coordinator.core.raft.stats import RaftStats
 from coordinator.core.raft.storage.files import DiskFailed
 from coordinator.core.raft.storage.identity import DiskIdentity
-from coordinator.core.raft.storage.journal import RaftLog
+from coordinator.core.raft.storage.log import RaftLog
 from coordinator.core.raft.storage.snapshot import SnapshotStore
 from coordinator.core.raft.transport.address import parse_address
 from coordinator.core.raft.transport.peers import PeerTransport

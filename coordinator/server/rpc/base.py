@@ -10,7 +10,7 @@ from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.core.control.shards.stats import CopyProgress
 from coordinator.core.placement.plan import PlannedMove
 from coordinator.server.leader import LeaderDriver
-from coordinator.server.rpc.admission import AdmissionControl
+from coordinator.server.rpc.call_limits import AdmissionControl
 from coordinator.server.rpc.context import MasterContext
 from coordinator.server.rpc.forward import Forwarder, MasterChannels
 from coordinator.server.telemetry.event_log import EventLog

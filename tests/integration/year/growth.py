@@ -23,7 +23,7 @@ from coordinator.common.config.sections.backup import BackupSettings
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model.keys import SYSTEM_PREFIX, SYSTEM_USER
 from coordinator.common.tls import audit
-from coordinator.core.raft.storage.journal import SEGMENT_BYTES_MAX
+from coordinator.core.raft.storage.log import SEGMENT_BYTES_MAX
 from coordinator.fleet.quotas.model import RANKED, TOP_USERS_MAX
 from tests.integration.year.operations import clusterctl
 from tests.integration.year.site import Site

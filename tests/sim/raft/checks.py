@@ -25,7 +25,7 @@ from coordinator.core.machine.snapshot import encode_snapshot
 from coordinator.core.machine.state import State
 from coordinator.core.machine.validate import validate
 from coordinator.core.raft.protocol.entry import NO_OP, payload_of, time_of
-from coordinator.core.raft.storage.journal import RaftLog
+from coordinator.core.raft.storage.log import RaftLog
 from tests.sim.linearizability import Operation, find_violation
 
 if TYPE_CHECKING:

@@ -23,7 +23,8 @@ from types import TracebackType
 from typing import Any, cast
 
 from coordinator.common.runtime import files
-from coordinator.core.raft.storage import journal, segment
+from coordinator.core.raft.storage import log as journal
+from coordinator.core.raft.storage import segment
 
 SECTOR_BYTES = 512
 

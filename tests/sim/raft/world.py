@@ -34,7 +34,7 @@ from coordinator.core.raft.protocol.consensus import Consensus
 from coordinator.core.raft.protocol.elections import Protections
 from coordinator.core.raft.protocol.proposals import Proposals, error_of
 from coordinator.core.raft.storage import snapshot
-from coordinator.core.raft.storage.journal import RaftLog
+from coordinator.core.raft.storage.log import RaftLog
 from coordinator.core.raft.transport import peers as transport
 from tests.sim.linearizability import Operation
 from tests.sim.raft import disk

@@ -7,7 +7,7 @@ from coordinator.common.model.errors import Forbidden
 from worker_agent import App, Context, FrontEnd
 from worker_agent.common.protocol.webhooks import AdmittedCall
 from worker_agent.webhooks import Reply, WebhookRequest
-from worker_agent.webhooks.relay import RelayVerifier
+from worker_agent.webhooks.call_socket import RelayVerifier
 
 app = App()
 

@@ -24,7 +24,7 @@ from coordinator.common.model import ManualClock
 from coordinator.core.raft.protocol.consensus import Consensus
 from coordinator.core.raft.protocol.elections import Protections
 from coordinator.core.raft.protocol.voters import VoterStatus
-from coordinator.core.raft.storage.journal import RaftLog
+from coordinator.core.raft.storage.log import RaftLog
 from coordinator.core.raft.storage.snapshot import SnapshotStore
 from coordinator.core.raft.transport.frames import Message, pack, parse, to_frame, to_message
 from tests.support.raft.machine import MACHINE, command

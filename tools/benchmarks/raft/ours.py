@@ -22,7 +22,7 @@ from coordinator.common.rpc.masters import MasterLink, Masters
 from coordinator.features.cron.codec import job_spec_to_proto
 from coordinator.local.daemons import Daemon
 from coordinator.local.local_cluster import LocalCluster
-from coordinator.server.rpc.admission import RETRY_AFTER_S
+from coordinator.server.rpc.call_limits import RETRY_AFTER_S
 from tools.benchmarks.raft.load import POLL_S, READY_TIMEOUT_S, Writer
 from tools.benchmarks.result import OURS
 

@@ -26,7 +26,7 @@ from worker_agent.sdk.app import App
 from worker_agent.sdk.context import Context, current_context
 from worker_agent.sdk.steps import Step
 from worker_agent.webhooks import Outcome, Reply, Submit, WebhookRequest
-from worker_agent.webhooks.relay import RelayVerifier
+from worker_agent.webhooks.call_socket import RelayVerifier
 
 API_TIMEOUT_S = 30
 RING_S = 30

@@ -58,7 +58,7 @@ from worker_agent.cluster.cron.command import (
     unsupported_reason,
 )
 from worker_agent.cluster.cron.hold import Hold
-from worker_agent.cluster.cron.journal import Begin, CommitQueue, CronJournalEntry, LaunchJournal
+from worker_agent.cluster.cron.launch_log import Begin, CommitQueue, CronJournalEntry, LaunchJournal
 from worker_agent.cluster.cron.output import LaunchKey, LaunchOutputs, RunOutput
 from worker_agent.cluster.cron.program_check import ProgramCheck, ProgramChecker
 from worker_agent.cluster.cron.results import NEVER_RAN, ResultReporter

@@ -22,7 +22,7 @@ from collections.abc import Callable
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.model import Clock
 from worker_agent.cluster.cron.command import token_of
-from worker_agent.cluster.cron.journal import Begin, Change, CommitQueue, Finish
+from worker_agent.cluster.cron.launch_log import Begin, Change, CommitQueue, Finish
 
 NEVER_RAN = ""
 """The run id journaled for a token that was declined, or cancelled before it was accepted."""

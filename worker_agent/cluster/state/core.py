@@ -42,10 +42,10 @@ from coordinator.common.model.keys import BLOB_PREFIX, GENERATION_KEY
 from coordinator.common.runtime.shielding import shield
 from worker_agent.cluster.state import bulk, space
 from worker_agent.cluster.state import writes as user_state
-from worker_agent.cluster.state.admission import Admission
 from worker_agent.cluster.state.export import ShardExport
 from worker_agent.cluster.state.interface import Elsewhere, HostedShard, ShardHost
 from worker_agent.cluster.state.limits import Refusals
+from worker_agent.cluster.state.load_shedding import Admission
 from worker_agent.cluster.state.routing import Reroute, Router, Routing, combine_retry_errors
 from worker_agent.cluster.state.write_times import WriteTimes
 from worker_agent.cluster.state.writes import (

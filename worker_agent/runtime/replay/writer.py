@@ -18,7 +18,7 @@ import msgspec
 from coordinator.common.runtime.shielding import shield
 from coordinator.features.blobs.transfer import store_value
 from worker_agent.common.protocol.requests import Append, Changes, Commit, JournalEntry, Request, Runtime, Transact
-from worker_agent.runtime.pacing import Pace, create_pace
+from worker_agent.runtime.output_ticks import Pace, create_pace
 from worker_agent.runtime.replay.entries.records import CallRecord
 from worker_agent.runtime.replay.journal import Journal
 from worker_agent.runtime.replay.output import Output

@@ -29,9 +29,9 @@ from coordinator.api.v1 import task_pb2
 from coordinator.common.model.errors import Overloaded, TooBusy
 from coordinator.common.runtime.http.connection import SEND_BUFFER_BYTES
 from coordinator.common.runtime.http.listener import hold_body, hold_refusal, queued
-from worker_agent.tasks.gateway import pacing
+from worker_agent.tasks.gateway import rate_limit as pacing
 from worker_agent.tasks.gateway.bodies import count_values
-from worker_agent.tasks.gateway.pacing import WAIT_S_MAX, RequestPacer, WorkPacer
+from worker_agent.tasks.gateway.rate_limit import WAIT_S_MAX, RequestPacer, WorkPacer
 
 OPEN_REQUESTS_MAX = 48
 FOLLOWERS_MAX = 32

@@ -44,8 +44,8 @@ from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.jobs import Cluster, Jobs
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.node import TaskNode
-from worker_agent.tasks.owner.pacing import Pacer
 from worker_agent.tasks.owner.scheduler import Scheduler
+from worker_agent.tasks.owner.spreading import Pacer
 from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.store.timers import TimerKey
 

@@ -32,7 +32,6 @@ from coordinator.fleet.tasks import model
 from worker_agent.tasks.dispatcher.counts import FAILING, FULL, RestingKey
 from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
 from worker_agent.tasks.owner import lifecycle
-from worker_agent.tasks.owner.admission import DURATION_S_MAX
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.rows import RESIDENT
@@ -41,6 +40,7 @@ from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.store.tenants import Tenants
 from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
+from worker_agent.tasks.owner.validation import DURATION_S_MAX
 
 READY_STATES = ("idle", "busy")
 ATTEMPTS_MAX = 3

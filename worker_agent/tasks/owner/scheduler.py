@@ -33,12 +33,12 @@ from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFI
 from coordinator.fleet.tasks.model import RECURRING_PRIORITY, declared_priority
 from worker_agent.cluster.state.walks import WalkThrottle
 from worker_agent.cluster.storage.key_index import IndexedKey
-from worker_agent.tasks.owner import admission
+from worker_agent.tasks.owner import validation as admission
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.loops import find_loop
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.pacing import Pacer
 from worker_agent.tasks.owner.schedules import STATUS_ROWS_MAX
+from worker_agent.tasks.owner.spreading import Pacer
 from worker_agent.tasks.owner.store.tenant import Tenant
 
 T = TypeVar("T")

@@ -30,7 +30,7 @@ from worker_agent.cluster.state.generation import being_erased
 from worker_agent.cluster.state.walks import WalkThrottle
 from worker_agent.cluster.state.writes import check_user
 from worker_agent.cluster.storage.key_index import IndexedKey
-from worker_agent.tasks.owner import admission
+from worker_agent.tasks.owner import validation as admission
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.loops import follow_job
 from worker_agent.tasks.owner.machine import Owner

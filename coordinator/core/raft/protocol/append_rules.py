@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from coordinator.common.model.errors import CorruptData
 from coordinator.core.raft.protocol.entry import NO_OP, is_command
-from coordinator.core.raft.storage.journal import RaftLog
+from coordinator.core.raft.storage.log import RaftLog
 from coordinator.core.raft.transport.frames import Message, ProtocolViolation
 
 

@@ -46,7 +46,7 @@ from coordinator.core.raft.protocol.replication import Replication
 from coordinator.core.raft.protocol.voters import Voters, VoterStatus
 from coordinator.core.raft.stats import RaftStats, Traffic
 from coordinator.core.raft.storage.files import ADVICE
-from coordinator.core.raft.storage.journal import RaftLog
+from coordinator.core.raft.storage.log import RaftLog
 from coordinator.core.raft.storage.snapshot import Snapshot, SnapshotStore
 from coordinator.core.raft.transport.frames import Message, ProtocolViolation
 

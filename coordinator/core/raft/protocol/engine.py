@@ -23,7 +23,7 @@ from pysyncobj.node import Node
 from coordinator.api.v1 import command_pb2
 from coordinator.common.config.settings import RaftSettings
 from coordinator.common.model.clock import monotonic_s
-from coordinator.core.raft.storage.journal import RaftEntry, RaftLog
+from coordinator.core.raft.storage.log import RaftEntry, RaftLog
 from coordinator.core.raft.transport.frames import Message
 
 # Importing PySyncObj replaces these functions, process-wide, with Windows shims that raise on other systems. Restore

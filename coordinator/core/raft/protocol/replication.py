@@ -14,7 +14,7 @@ from __future__ import annotations
 from pysyncobj.node import Node
 
 from coordinator.core.raft.protocol.engine import HEARTBEAT_INTERVAL_S, Links, SyncEngine, now_s
-from coordinator.core.raft.storage.journal import RaftLog
+from coordinator.core.raft.storage.log import RaftLog
 from coordinator.core.raft.storage.snapshot import SnapshotStore
 from coordinator.core.raft.transport.frames import Message
 

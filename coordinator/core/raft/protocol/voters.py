@@ -51,7 +51,7 @@ from coordinator.common.model import Members
 from coordinator.core.machine.masters import admission, members_in
 from coordinator.core.machine.state import State
 from coordinator.core.raft.protocol.entry import is_command, payload_of
-from coordinator.core.raft.storage.journal import RaftLog
+from coordinator.core.raft.storage.log import RaftLog
 
 
 @dataclass(frozen=True, slots=True)

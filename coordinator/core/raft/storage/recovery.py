@@ -14,7 +14,7 @@ from coordinator.common.model.errors import CorruptData
 from coordinator.core.machine.machine import apply_bytes
 from coordinator.core.machine.state import State
 from coordinator.core.raft.protocol.entry import NO_OP, payload_of, time_of
-from coordinator.core.raft.storage.journal import RaftLog
+from coordinator.core.raft.storage.log import RaftLog
 from coordinator.core.raft.storage.snapshot import SnapshotStore
 from coordinator.core.raft.storage.vote import owner_of
 

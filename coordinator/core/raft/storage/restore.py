@@ -19,7 +19,7 @@ from coordinator.core.machine.state import State
 from coordinator.core.raft.protocol.entry import NO_OP
 from coordinator.core.raft.storage.files import SNAPSHOT_NAME
 from coordinator.core.raft.storage.identity import DiskIdentity
-from coordinator.core.raft.storage.journal import RaftLog
+from coordinator.core.raft.storage.log import RaftLog
 from coordinator.core.raft.storage.snapshot import Snapshot, encode_file
 
 IGNORED_NAMES = frozenset({"lock", FORMAT_NAME, "lost+found"})

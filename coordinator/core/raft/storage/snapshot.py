@@ -40,7 +40,7 @@ from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.core.machine.state import State
 from coordinator.core.raft.stats import SnapshotStats
 from coordinator.core.raft.storage.files import ADVICE, PREVIOUS_NAME, SNAPSHOT_NAME
-from coordinator.core.raft.storage.journal import RaftEntry
+from coordinator.core.raft.storage.log import RaftEntry
 
 CHUNK_BYTES = 256 << 10
 """Size of the chunks in which a snapshot is sent to a follower, one chunk per frame."""

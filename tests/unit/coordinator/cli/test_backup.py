@@ -43,7 +43,7 @@ from coordinator.core.machine.validate import validate, validate_step
 from coordinator.core.raft import interface
 from coordinator.core.raft.protocol.entry import NO_OP, stamp
 from coordinator.core.raft.storage.identity import DiskIdentity
-from coordinator.core.raft.storage.journal import RaftLog
+from coordinator.core.raft.storage.log import RaftLog
 from coordinator.core.raft.storage.restore import require_empty, restore_data_directory
 from coordinator.core.raft.storage.snapshot import decode_file
 from coordinator.features.cron.machine.pause import OPEN

@@ -13,9 +13,10 @@ from aiohttp.test_utils import make_mocked_request
 from coordinator.common.model.errors import CoordinatorError, Overloaded, QueueFull, QuotaExceeded, TooBusy
 from coordinator.common.model.scope import Scope
 from tests.support.virtual_time import skipping_waits
-from worker_agent.tasks.gateway import pacing, usage
+from worker_agent.tasks.gateway import rate_limit as pacing
+from worker_agent.tasks.gateway import usage
 from worker_agent.tasks.gateway.mcp import exchange
-from worker_agent.tasks.gateway.pacing import BURST_REQUESTS, REQUESTS_PER_S, WAIT_S_MAX, RequestPacer, WorkPacer
+from worker_agent.tasks.gateway.rate_limit import BURST_REQUESTS, REQUESTS_PER_S, WAIT_S_MAX, RequestPacer, WorkPacer
 from worker_agent.tasks.gateway.routes import KEEPALIVE_S, TaskRoutes
 
 FLOOD = 4_700

@@ -16,7 +16,7 @@ from coordinator.fleet.tasks.payloads import WIDE_TEXT_CHARS_MAX, plain_to_json
 from tests.support.virtual_time import skipping_waits
 from worker_agent.tasks.gateway import blobs, bodies, usage
 from worker_agent.tasks.gateway.bodies import VALUES_MAX, check_parsable, count_values
-from worker_agent.tasks.gateway.pacing import WAIT_S_MAX
+from worker_agent.tasks.gateway.rate_limit import WAIT_S_MAX
 from worker_agent.tasks.gateway.threads import BODY_BYTES_MAX
 from worker_agent.tasks.gateway.usage import (
     FOLLOWERS_MAX,

@@ -43,13 +43,13 @@ from worker_agent.runtime.llm.metered_http.closing import current_charge
 from worker_agent.runtime.llm.metered_http.libraries import connection_error, make_response, without_body_headers
 from worker_agent.runtime.llm.metered_http.receiver import Receiver
 from worker_agent.runtime.llm.metered_http.recording import Recording
-from worker_agent.runtime.llm.metered_http.relay import Relay
+from worker_agent.runtime.llm.metered_http.stream import Relay
 from worker_agent.runtime.llm.metered_http.stream_usage import UsageFilter, UsageOption
 from worker_agent.runtime.llm.providers import KeyOwner, record_rate_limit
 from worker_agent.runtime.llm.recognition import is_signed_for_aws
 from worker_agent.runtime.metering.call import ModelRequest
 from worker_agent.runtime.metering.meter import Meter
-from worker_agent.runtime.pacing import Pace
+from worker_agent.runtime.output_ticks import Pace
 from worker_agent.runtime.replay.operations.resending import DELAY_S_MAX, WAIT_S_MAX
 
 SIGNED_WAIT_S_MAX = 240.0

@@ -24,7 +24,7 @@ from worker_agent.errors import Throttled
 from worker_agent.runtime.blocking import BlockingView
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.metered_http.intercept import proxy_ports
-from worker_agent.runtime.llm.metered_http.relay import DRAIN_S
+from worker_agent.runtime.llm.metered_http.stream import DRAIN_S
 from worker_agent.runtime.llm.proxy.routes import ROUTES, Models, Route, find_route
 from worker_agent.runtime.llm.proxy.upstream import Upstream, error_response
 from worker_agent.runtime.metering.call import CallRefused

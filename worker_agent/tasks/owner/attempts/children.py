@@ -11,7 +11,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptReply, ChildRequest, OutboxMe
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.grpc.errors import encode_error
-from worker_agent.tasks.owner import admission
+from worker_agent.tasks.owner import validation as admission
 from worker_agent.tasks.owner.attempts.limits import history_error
 from worker_agent.tasks.owner.attempts.permissions import Permissions
 from worker_agent.tasks.owner.context import OwnerContext

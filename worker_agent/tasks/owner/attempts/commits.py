@@ -18,7 +18,7 @@ from coordinator.common.model.keys import SCHEDULE_PREFIX, check_user_id
 from coordinator.fleet.tasks import model
 from worker_agent.cluster.state import read_sets
 from worker_agent.cluster.state.writes import Accept, Refuse
-from worker_agent.tasks.owner import admission
+from worker_agent.tasks.owner import validation as admission
 from worker_agent.tasks.owner.attempts.children import Children
 from worker_agent.tasks.owner.attempts.permissions import Permissions, is_own_key
 from worker_agent.tasks.owner.context import OwnerContext

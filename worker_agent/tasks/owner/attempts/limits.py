@@ -9,7 +9,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptWrite
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX
-from worker_agent.tasks.owner import admission
+from worker_agent.tasks.owner import validation as admission
 from worker_agent.tasks.owner.store.live import OwnerAttempt
 from worker_agent.tasks.owner.store.tenants import Tenants
 

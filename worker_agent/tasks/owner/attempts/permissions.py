@@ -13,7 +13,8 @@ from coordinator.common.model.scope import Scope
 from coordinator.features.blobs.reference import is_file_key
 from coordinator.fleet.tasks import model
 from coordinator.fleet.tasks.ownership import require_cross_user
-from worker_agent.tasks.owner import admission, lifecycle
+from worker_agent.tasks.owner import lifecycle
+from worker_agent.tasks.owner import validation as admission
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.outbox import addressee
 from worker_agent.tasks.owner.store.live import OwnerAttempt

@@ -11,7 +11,8 @@ from coordinator.fleet.tasks import model
 from worker_agent.cluster.state.generation import being_erased
 from worker_agent.tasks.dispatcher import deadlines
 from worker_agent.tasks.dispatcher.entries import QueueEntry
-from worker_agent.tasks.owner import admission, lifecycle
+from worker_agent.tasks.owner import lifecycle
+from worker_agent.tasks.owner import validation as admission
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.operations.codes import Codes
 from worker_agent.tasks.owner.operations.control_messages import ControlMessage, ControlMessages

@@ -14,7 +14,8 @@ from coordinator.common.model.keys import SYSTEM_USER
 from coordinator.fleet.tasks import differences, model
 from coordinator.fleet.tasks.waits import check_room, is_awaited
 from worker_agent.tasks.dispatcher.obstacles import ended_attempts
-from worker_agent.tasks.owner import admission, lifecycle, questions
+from worker_agent.tasks.owner import lifecycle, questions
+from worker_agent.tasks.owner import validation as admission
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.operations.propagation import Propagation
 from worker_agent.tasks.owner.queueing.placement import Placement

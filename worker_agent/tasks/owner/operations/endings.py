@@ -15,7 +15,8 @@ from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.common.model.errors import Forbidden, InvalidRequest
 from coordinator.common.model.keys import SYSTEM_USER
 from coordinator.fleet.tasks import model
-from worker_agent.tasks.owner import admission, lifecycle
+from worker_agent.tasks.owner import lifecycle
+from worker_agent.tasks.owner import validation as admission
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.operations.propagation import Propagation
 from worker_agent.tasks.owner.outbox import Outbox

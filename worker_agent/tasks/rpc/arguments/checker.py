@@ -23,7 +23,7 @@ from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.fleet.tasks.schemas import check_validator, compile_schema
 from worker_agent.common.argument_cost import TOO_COSTLY, is_cheap
 from worker_agent.common.fair_lock import FairLock
-from worker_agent.tasks.owner.admission import submitted_definition
+from worker_agent.tasks.owner.validation import submitted_definition
 from worker_agent.tasks.rpc.arguments.large import LargeArguments
 from worker_agent.tasks.rpc.arguments.process import CheckerProcess
 from worker_agent.tasks.rpc.arguments.schema import find_problem

@@ -26,7 +26,7 @@ from tests.integration.worker_agent.cluster.cron.test_launcher import (
 from tests.integration.worker_agent.cluster.cron.test_launcher_stops import known, stop_of
 from tests.support.faults.small_disk import fill, small_disk
 from tests.support.waiting import WAIT_S
-from worker_agent.cluster.cron import journal
+from worker_agent.cluster.cron import launch_log as journal
 from worker_agent.cluster.cron import results as launch_ends
 from worker_agent.cluster.cron.command import token_of
 

@@ -20,9 +20,9 @@ from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model import ManualClock
 from coordinator.common.model.errors import CorruptData
 from tests.support.waiting import WAIT_S
-from worker_agent.cluster.cron import journal as launch_journal
+from worker_agent.cluster.cron import launch_log as launch_journal
 from worker_agent.cluster.cron.command import token_of
-from worker_agent.cluster.cron.journal import (
+from worker_agent.cluster.cron.launch_log import (
     FILE_NAME,
     REPORTS_KEPT,
     TOKENS_KEPT,

@@ -23,7 +23,7 @@ from tests.integration.worker_agent.cluster.cron.test_launcher import (
 )
 from tests.support.waiting import WAIT_S, eventually
 from worker_agent.cluster.cron.command import key_of, token_of
-from worker_agent.cluster.cron.journal import Begin, LaunchJournal
+from worker_agent.cluster.cron.launch_log import Begin, LaunchJournal
 from worker_agent.cluster.cron.launcher import Launcher
 from worker_agent.cluster.cron.results import NEVER_RAN
 from worker_agent.common.process import finder

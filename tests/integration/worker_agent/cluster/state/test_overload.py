@@ -13,8 +13,8 @@ from coordinator.common.rpc.state import windows
 from coordinator.common.rpc.state.types import Put, Write, Written, response_of
 from tests.integration.worker_agent.cluster.state.test_service import get, one_worker, put, scope
 from tests.support.fakes.cluster import cluster, one_shard, promote, two_replicas
-from worker_agent.cluster.state import admission
-from worker_agent.cluster.state.admission import Admission
+from worker_agent.cluster.state import load_shedding as admission
+from worker_agent.cluster.state.load_shedding import Admission
 from worker_agent.cluster.state.operations import Operations, Outcome
 
 

@@ -636,7 +636,7 @@ async def test_waiting_requests_are_bounded(monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.fixture(params=[60.0, 0.0], ids=["idle", "busy"])
 def time_slice(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Start a batch in one go, or yield after each of its operations."""
-    monkeypatch.setattr("worker_agent.cluster.state.admission.TIME_SLICE_S", request.param)
+    monkeypatch.setattr("worker_agent.cluster.state.load_shedding.TIME_SLICE_S", request.param)
 
 
 @asynccontextmanager

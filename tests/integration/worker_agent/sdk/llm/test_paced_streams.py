@@ -17,7 +17,7 @@ from coordinator.common.tls.provision import ensure
 from tests.integration.worker_agent.sdk.llm.test_providers import CHAT, CLAUDE, GEMINI, RESPONSES, TOOLS, run
 from tests.support.servers.llm import sse
 from worker_agent import Context, ModelError, Outage
-from worker_agent.runtime.pacing import start_pacing
+from worker_agent.runtime.output_ticks import start_pacing
 from worker_agent.testing import ModelReply, StandInModel, ToolCall
 from worker_agent.testing.stand_in.script import Fault
 

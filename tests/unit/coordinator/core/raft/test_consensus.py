@@ -15,7 +15,7 @@ from coordinator.common.model.errors import CorruptData
 from coordinator.core.raft import ApplyFailed
 from coordinator.core.raft.protocol.entry import stamp
 from coordinator.core.raft.protocol.replication import COMMIT_NOTIFY_DELAY_S
-from coordinator.core.raft.storage.journal import RaftLog
+from coordinator.core.raft.storage.log import RaftLog
 from coordinator.core.raft.transport.frames import Message, ProtocolViolation, parse, to_message
 from tests.support.raft.machine import POISON, applied, command, times
 from tests.support.raft.network import Network, network

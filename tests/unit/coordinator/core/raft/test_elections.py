@@ -315,7 +315,7 @@ def test_nothing_is_acknowledged_before_it_is_synced(tmp_path: Path, monkeypatch
         leader = net.elect()
         turn_for(net, 0.3)
         synced: list[int] = []
-        monkeypatch.setattr("coordinator.core.raft.storage.journal._fdatasync", synced.append)
+        monkeypatch.setattr("coordinator.core.raft.storage.log._fdatasync", synced.append)
         follower = others(net, leader)[0]
         outcome = net.propose(leader, "durable")
         net.masters[leader].step()
@@ -344,7 +344,7 @@ def test_concurrent_commands_share_one_sync(tmp_path: Path, monkeypatch: pytest.
         synced: list[int] = []
         outcomes = [net.propose(leader, f"c{number}") for number in range(100)]
         net.masters[leader].step()
-        monkeypatch.setattr("coordinator.core.raft.storage.journal._fdatasync", synced.append)
+        monkeypatch.setattr("coordinator.core.raft.storage.log._fdatasync", synced.append)
         net.masters[leader].step()
         assert len(synced) == 1
         net.run(lambda: all(outcomes))
@@ -360,7 +360,7 @@ def test_a_disk_that_fails_stops_the_master(tmp_path: Path, monkeypatch: pytest.
         def full(fd: int) -> None:
             raise OSError(28, "No space left on device")
 
-        monkeypatch.setattr("coordinator.core.raft.storage.journal._fdatasync", full)
+        monkeypatch.setattr("coordinator.core.raft.storage.log._fdatasync", full)
         with pytest.raises(OSError, match="No space left"):
             net.masters[leader].step()
         assert not outcome

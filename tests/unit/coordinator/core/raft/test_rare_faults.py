@@ -30,7 +30,7 @@ from coordinator.core.raft.transport.address import parse_address
 from coordinator.core.raft.transport.frames import ProtocolViolation
 from tests.support.raft.machine import MACHINE
 from tests.support.raft.network import InlineExecutor, network
-from tests.unit.coordinator.core.raft.test_journal import entries, fill, open_journal
+from tests.unit.coordinator.core.raft.test_log import entries, fill, open_journal
 from tests.unit.coordinator.core.raft.test_snapshot import make_store, snapshot_at
 
 

@@ -13,7 +13,7 @@ from pysyncobj.config import SERIALIZER_STATE
 from coordinator.common.model.errors import CorruptData
 from coordinator.core.machine.state import State
 from coordinator.core.raft import Machine
-from coordinator.core.raft.storage.journal import RaftEntry
+from coordinator.core.raft.storage.log import RaftEntry
 from coordinator.core.raft.storage.snapshot import CHUNK_BYTES, Snapshot, SnapshotStore, decode_file, encode_file
 from tests.support.raft.machine import MACHINE
 

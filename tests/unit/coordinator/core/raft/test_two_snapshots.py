@@ -8,7 +8,7 @@ import pytest
 
 from coordinator.common.config.settings import RaftSettings
 from coordinator.common.model.errors import CorruptData
-from coordinator.core.raft.storage import journal
+from coordinator.core.raft.storage import log as journal
 from tests.support.raft.machine import applied
 from tests.support.raft.network import InlineExecutor, Network, network
 from tests.unit.coordinator.core.raft.test_snapshot import LateExecutor

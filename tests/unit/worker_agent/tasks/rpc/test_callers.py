@@ -13,7 +13,7 @@ from coordinator.common.model.scope import Scope
 from coordinator.fleet.tasks.model import new_task_id, parse_priority
 from tests.support.apps.users import app
 from tests.support.drivers.owner import POOL, Fleet
-from worker_agent.tasks.owner.admission import priority_of
+from worker_agent.tasks.owner.validation import priority_of
 from worker_agent.tasks.owner.views import publish
 from worker_agent.tasks.rpc.callers import Caller, Callers
 from worker_agent.testing import AppTester

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.common.model.errors import CorruptData
-from coordinator.core.raft.storage.journal import RaftEntry, RaftLog
+from coordinator.core.raft.storage.log import RaftEntry, RaftLog
 
 pytestmark = pytest.mark.windows
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from worker_agent.tasks.owner.pacing import BURST_S, Pacer
+from worker_agent.tasks.owner.spreading import BURST_S, Pacer
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 PER_S = 50

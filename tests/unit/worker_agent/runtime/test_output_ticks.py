@@ -13,9 +13,9 @@ import pytest
 from worker_agent.common.protocol.channel import resolved
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.metered_http.receiver import Receiver
-from worker_agent.runtime.llm.metered_http.relay import Relay
+from worker_agent.runtime.llm.metered_http.stream import Relay
 from worker_agent.runtime.llm.providers import KeyOwner
-from worker_agent.runtime.pacing import STEADY_TICK_S, TICK_GROWTH_S, TICK_S, TICK_S_MAX, Ticker, start_pacing
+from worker_agent.runtime.output_ticks import STEADY_TICK_S, TICK_GROWTH_S, TICK_S, TICK_S_MAX, Ticker, start_pacing
 from worker_agent.runtime.replay.calls import Replay
 
 pytestmark = pytest.mark.usefixtures("virtual_time")

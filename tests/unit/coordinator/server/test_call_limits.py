@@ -11,7 +11,7 @@ from coordinator.common.model.errors import Expired, Overloaded
 from coordinator.common.rpc.errors import error_of_detail
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.common.runtime.rates import WINDOW_S
-from coordinator.server.rpc.admission import (
+from coordinator.server.rpc.call_limits import (
     CALLS_MAX,
     CALLS_PER_PROBE,
     QUEUE_DELAY_S_MAX,

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from coordinator.common.model.errors import Expired, Overloaded
-from worker_agent.cluster.state.admission import (
+from worker_agent.cluster.state.load_shedding import (
     QUEUED_BYTES_MAX,
     QUEUED_MAX,
     TIME_SLICE_S,

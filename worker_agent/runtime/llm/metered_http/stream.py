@@ -28,7 +28,7 @@ from worker_agent.runtime.llm.metered_http.libraries import connection_error, li
 from worker_agent.runtime.llm.metered_http.merging import count_events, merge_text
 from worker_agent.runtime.llm.metered_http.receiver import Receiver
 from worker_agent.runtime.llm.metered_http.stream_usage import UsageFilter
-from worker_agent.runtime.pacing import Pace
+from worker_agent.runtime.output_ticks import Pace
 
 DRAIN_S = 5.0
 """How long to wait for a reply's usage report after the caller has closed the stream."""
