@@ -1,4 +1,4 @@
-"""Tell workers, in each lease grant, whether their copy of the shard map is still current. Pure."""
+"""Tell workers, in each lease grant, whether their copy of the shard map is still current. No I/O."""
 
 from __future__ import annotations
 

@@ -41,18 +41,18 @@ class Fleet:
     def now_s(self, number: int) -> float:
         return self._manual[number].monotonic()
 
-    def send(self, one: int, other: int, delay_s: float, *, relay_all: bool = True) -> None:
+    def send(self, one: int, other: int, delay_s: float, *, gossip_all: bool = True) -> None:
         """Send one message at a time. Messages between a pair stay in order, so overlapping them adds no cases."""
-        reading = self.clocks[one].stamp(self.ids[other], self.now_s(one), relay_all=relay_all)
+        reading = self.clocks[one].stamp(self.ids[other], self.now_s(one), gossip_all=gossip_all)
         for clock in self._manual:
             clock.advance(delay_s)
         self.clocks[other].receive(self.ids[one], reading, self.now_s(other))
 
     def play(self, event_log: list[tuple[int, int, float, bool]]) -> None:
         count = len(self.walls)
-        for one, other, delay_s, relay_all in event_log:
+        for one, other, delay_s, gossip_all in event_log:
             if one % count != other % count:
-                self.send(one % count, other % count, delay_s, relay_all=relay_all)
+                self.send(one % count, other % count, delay_s, gossip_all=gossip_all)
 
     def refusing(self) -> list[int]:
         return [
@@ -65,7 +65,7 @@ class Fleet:
 def test_offset_interval_contains_the_true_clock_offset(
     fleet: list[float], event_log: list[tuple[int, int, float, bool]]
 ) -> None:
-    """A master's interval for another's clock offset, direct or relayed, contains the true offset for any delays."""
+    """A master's interval for another's clock offset, direct or gossiped, contains the true offset for any delays."""
     played = Fleet(fleet)
     played.play(event_log)
     for number, clocks in enumerate(played.clocks):

@@ -64,7 +64,7 @@ def apply_all(state: State, entries: list[RaftEntry]) -> State:
 
 
 def open_journal(directory: Path) -> RaftLog:
-    """Open the journal with small segments, so that there are several."""
+    """Open the log with small segments, so that there are several."""
     return RaftLog(directory, OWNER, SEGMENT_BYTES)
 
 
@@ -88,22 +88,22 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def make_directory(directory: Path, *, is_clean: bool) -> Path:
     """Write entries 1 to ENTRIES over several terms, with a snapshot at COMPACTED and the log compacted to there."""
     entries = [entry(index) for index in range(1, ENTRIES + 1)]
-    with closing(open_journal(directory)) as journal:
-        journal.setCurrentTerm(1, "m1")
+    with closing(open_journal(directory)) as raft_log:
+        raft_log.setCurrentTerm(1, "m1")
         for content, index, term in entries:
-            if term != journal.getCurrentTerm():
-                journal.sync()
-                journal.setCurrentTerm(term, f"m{1 + term % 3}")
-            journal.add(content, index, term)
+            if term != raft_log.getCurrentTerm():
+                raft_log.sync()
+                raft_log.setCurrentTerm(term, f"m{1 + term % 3}")
+            raft_log.add(content, index, term)
             if index == COMPACTED + 20:
                 state = apply_all(State(), entries[:COMPACTED])
                 before, last = entries[COMPACTED - 2 : COMPACTED]
                 data = encode_file(Snapshot(before, last, state), MACHINE.encode)
                 (directory / SNAPSHOT_NAME).write_bytes(data)
-                journal.deleteEntriesTo(COMPACTED - 2)
-        journal.sync()
+                raft_log.deleteEntriesTo(COMPACTED - 2)
+        raft_log.sync()
         if is_clean:
-            journal.mark()
+            raft_log.mark()
     assert len(list(directory.glob("journal-*.log"))) > 5
     return directory
 
@@ -114,17 +114,17 @@ WHOLE = Found(apply_all(State(), [entry(index) for index in range(1, ENTRIES + 1
 
 def start(directory: Path) -> Found:
     """Load a directory as Consensus does. Raises CorruptData."""
-    with closing(open_journal(directory)) as journal:
+    with closing(open_journal(directory)) as raft_log:
         with closing(SnapshotStore(directory, InlineExecutor(), MACHINE.encode, MACHINE.decode)) as store:
             snapshot = store.load()
         state, done = State(), 0
         if snapshot is not None:
-            journal.align(snapshot.before, snapshot.last)
+            raft_log.align(snapshot.before, snapshot.last)
             state, done = snapshot.state, snapshot.index
-        elif journal[0][1] != 1:
-            raise CorruptData(f"{journal.start_location}: the log begins at entry {journal[0][1]}; {ADVICE}")
-        state = apply_all(state, [one for one in journal[:] if one[1] > done])
-        return Found(state, journal[-1], journal.getCurrentTerm(), journal.getVotedForNodeId())
+        elif raft_log[0][1] != 1:
+            raise CorruptData(f"{raft_log.start_location}: the log begins at entry {raft_log[0][1]}; {ADVICE}")
+        state = apply_all(state, [one for one in raft_log[:] if one[1] > done])
+        return Found(state, raft_log[-1], raft_log.getCurrentTerm(), raft_log.getVotedForNodeId())
 
 
 def flip(path: Path, rng: random.Random) -> str:
@@ -227,7 +227,7 @@ def test_corruption_after_a_kill_loses_the_unmarked_tail_at_most(killed: Path, t
     assert found.causes == WHOLE.causes[: len(found.causes)], what
     assert found.last[1] >= marked, what
     if found != WHOLE:
-        assert what.startswith(("cut journal", "zeroed journal", "scrambled journal")), what
+        assert what.startswith(("cut raft_log", "zeroed raft_log", "scrambled raft_log")), what
 
 
 def test_flipped_bit_is_detected_anywhere_in_the_log(killed: Path, tmp_path: Path) -> None:
@@ -273,8 +273,8 @@ def test_a_torn_write_is_still_dropped(killed: Path, tmp_path: Path) -> None:
     directory = shutil.copytree(killed, tmp_path / "m1")
     path = max(directory.glob("journal-*.log"))
     content = path.read_bytes()
-    with closing(open_journal(directory)) as journal:
-        journal.add(stamp(command("y" * 1_500).SerializeToString(), WallMs(9_000)), ENTRIES + 1, 5)
+    with closing(open_journal(directory)) as raft_log:
+        raft_log.add(stamp(command("y" * 1_500).SerializeToString(), WallMs(9_000)), ENTRIES + 1, 5)
     written = max(directory.glob("journal-*.log")).read_bytes()
     for size in range(len(content) + 1, len(written), 97):
         path.write_bytes(written[:size])
@@ -287,22 +287,22 @@ def test_a_torn_write_is_still_dropped(killed: Path, tmp_path: Path) -> None:
 
 def test_a_log_truncated_by_a_leader_is_not_corrupt(tmp_path: Path) -> None:
     """A conflict may truncate the log below the mark. The mark is lowered first, so a crash at any step is safe."""
-    with closing(open_journal(tmp_path)) as journal:
+    with closing(open_journal(tmp_path)) as raft_log:
         for index in range(1, 21):
-            journal.add(*entry(index))
-        journal.setCurrentTerm(7, None)
-        journal.mark()
+            raft_log.add(*entry(index))
+        raft_log.setCurrentTerm(7, None)
+        raft_log.mark()
         assert marked_index(tmp_path) == 20
-        journal.add(entry(9)[0], 9, 7)
+        raft_log.add(entry(9)[0], 9, 7)
         assert marked_index(tmp_path) == 8
-    with closing(open_journal(tmp_path)) as journal:
-        assert journal[-1] == (entry(9)[0], 9, 7)
+    with closing(open_journal(tmp_path)) as raft_log:
+        assert raft_log[-1] == (entry(9)[0], 9, 7)
 
 
 def test_an_empty_segment_with_a_wrong_number_is_found(tmp_path: Path) -> None:
     """A header has no checksum, so an empty segment's first index is checked against the file name."""
-    with closing(open_journal(tmp_path)) as journal:
-        journal.add(*entry(1))
+    with closing(open_journal(tmp_path)) as raft_log:
+        raft_log.add(*entry(1))
     path = max(tmp_path.glob("journal-*.log"))
     header = bytearray(path.read_bytes()[:16])
     header[-1] ^= 4

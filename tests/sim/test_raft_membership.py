@@ -39,7 +39,7 @@ def test_a_sole_voter_commits_only_what_it_has_synced() -> None:
         master = world.masters["m1"]
         master.start()
         directed.run(world, lambda: master.consensus and master.consensus.is_ready_leader, "it leads again")
-        assert not master.journal.is_dirty
+        assert not master.raft_log.is_dirty
 
 
 def _change(voters: str, learners: str = "") -> command_pb2.Command:

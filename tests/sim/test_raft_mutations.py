@@ -2,7 +2,7 @@
 
 Each hazard or protection, and the test that covers it:
 
-    the journal is never synced and has no checksums    WITHOUT["sync_of_the_log"], raft/test_bare_pysyncobj.py
+    the log is never synced and has no checksums    WITHOUT["sync_of_the_log"], raft/test_bare_pysyncobj.py
     term and vote are durable before they are sent      WITHOUT["sync_of_the_vote"]
     directory entries are synced too                    WITHOUT["sync_of_the_names"]
     entries are acknowledged only when durable          WITHOUT["sync_before_answering"]
@@ -25,7 +25,7 @@ Each hazard or protection, and the test that covers it:
     a master that lost its disk does not vote           WITHOUT["silence_of_empty_disks"]
     membership changes overlap                          raft/test_bare_pysyncobj.py, test_raft_membership.py
     a read does not share a barrier already in flight   WITHOUT["barrier_of_its_own"]
-    the journal is compacted without a durable snapshot WITHOUT["sync_of_the_snapshot"], raft/test_bare_pysyncobj.py
+    the log is compacted without a durable snapshot WITHOUT["sync_of_the_snapshot"], raft/test_bare_pysyncobj.py
 
 Each row has its own plan with only the relevant faults, so that few seeds are needed.
 """
@@ -204,15 +204,15 @@ def test_a_log_is_truncated_on_conflict_only(is_protected: bool) -> None:
     """
     disk = Disk(random.Random(1))
     with installed():
-        journal = (WatchedJournal if is_protected else CutOnOverlap)(disk.path, "test/m1", 4_000)
+        raft_log = (WatchedJournal if is_protected else CutOnOverlap)(disk.path, "test/m1", 4_000)
         entries = [(b"command", index, 1) for index in range(1, 7)]
         for entry in entries:
-            journal.add(*entry)
-        journal.sync()
+            raft_log.add(*entry)
+        raft_log.sync()
         # PySyncObj does this for an append of entries 3 and 4.
-        journal.deleteEntriesFrom(2)
+        raft_log.deleteEntriesFrom(2)
         for entry in entries[2:4]:
-            journal.add(*entry)
+            raft_log.add(*entry)
         disk.lose_power()
         found = WatchedJournal(disk.path, "test/m1", 4_000)
         assert (list(found) == entries) is is_protected

@@ -33,7 +33,7 @@ def cut_log(world: World) -> None:
     leader = world.leader()
     assert leader is not None
     leader.enqueue(lambda leader: force_snapshot(leader.node))
-    run(world, lambda: leader.journal[0][1] > 1, "the log is cut")
+    run(world, lambda: leader.raft_log[0][1] > 1, "the log is cut")
 
 
 def test_new_disk_starts_from_a_snapshot_that_admits_its_predecessor() -> None:
@@ -57,7 +57,7 @@ def test_master_that_missed_a_replacement_follows_the_new_disk() -> None:
         lead(world, "m1")
         away, replaced = world.masters["m2"], world.masters["m3"]
         replace_disk(world, replaced)
-        run(world, lambda: len({one.journal[-1][1] for one in world.masters.values()}) == 1, "all have all")
+        run(world, lambda: len({one.raft_log[-1][1] for one in world.masters.values()}) == 1, "all have all")
         away.end(is_power_cut=True, why="a test")
         replace_disk(world, replaced)
         lead(world, "m3")

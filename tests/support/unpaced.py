@@ -4,7 +4,7 @@ import mmap
 import sys
 from pathlib import Path
 
-from worker_agent.tasks.gateway import rate_limit as pacing
+from worker_agent.tasks.gateway import rate_limit
 
 _FILE = "charged_us"
 
@@ -16,12 +16,12 @@ def count_charges_in(directory: str) -> None:
     with path.open("r+b") as file:
         total_us = memoryview(mmap.mmap(file.fileno(), 8)).cast("q")
 
-    def charge(self: pacing.WorkPacer, user: str, work_s: float, now_s: float) -> float:
+    def charge(self: rate_limit.WorkPacer, user: str, work_s: float, now_s: float) -> float:
         total_us[0] += round(work_s * 1e6)
         return 0.0
 
-    pacing.WorkPacer.charge = charge  # type: ignore[method-assign]
-    pacing.BURST_REQUESTS = sys.maxsize
+    rate_limit.WorkPacer.charge = charge  # type: ignore[method-assign]
+    rate_limit.BURST_REQUESTS = sys.maxsize
 
 
 def read_charged_s(directory: Path) -> float:

@@ -1,4 +1,4 @@
-"""Decide whether validating a task's arguments is certain to be quick. Pure.
+"""Decide whether validating a task's arguments is certain to be quick. No I/O.
 
 Validators are native code that cannot be interrupted, and their worst case is quadratic or exponential. This module
 walks the schema and the value together, takes every branch of a union, and adds up worst-case costs. It stops at the

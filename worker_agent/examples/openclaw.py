@@ -184,7 +184,7 @@ async def chat(ctx: Context, message: str) -> str:
     """Answer a message. Each thread is a session of OpenClaw; other messages share the main one with Telegram."""
     session = f"thread-{ctx.thread.id.encode().hex()}" if ctx.thread else "main"  # Its keys ignore case.
 
-    async def relay(http: httpx.AsyncClient) -> str:
+    async def converse(http: httpx.AsyncClient) -> str:
         body = {"model": "openclaw/main", "stream": True, "messages": [{"role": "user", "content": message}]}
         headers, text = {"x-openclaw-session-key": f"agent:main:{session}"}, ""
         async with http.stream("POST", "/v1/chat/completions", json=body, headers=headers) as response:
@@ -200,7 +200,7 @@ async def chat(ctx: Context, message: str) -> str:
         return text
 
     try:
-        return await claw.turn(ctx, relay)
+        return await claw.turn(ctx, converse)
     except WorkspaceTooLarge as error:
         logging.warning("%s", error)
         raise UserFacingError(FULL_TEXT, code="storage_full") from None
@@ -271,10 +271,10 @@ async def telegram(ctx: Context, query: str, update: dict[str, Any]) -> None:
 
     # Changing either secret revokes the old address.
     if await ctx.step(Step("is_current", inputs=[query]), is_current):
-        await claw.turn(ctx, relay_update, query, update)
+        await claw.turn(ctx, forward_update, query, update)
 
 
-async def relay_update(http: httpx.AsyncClient, query: str, update: dict[str, Any]) -> None:
+async def forward_update(http: httpx.AsyncClient, query: str, update: dict[str, Any]) -> None:
     """Put an update into OpenClaw's stored queue, and wait for its answer, so that the checkpoint has that too."""
     for _ in range(POLLS_MAX):  # The listener can start later than the gateway.
         with suppress(httpx.TransportError):

@@ -12,7 +12,7 @@ from worker_agent.common.protocol.requests import Response
 from worker_agent.handler.loader import locate_error_type
 from worker_agent.sdk.app import App
 from worker_agent.webhooks import Outcome, Reply, WebhookRequest
-from worker_agent.webhooks.call_socket import RelayVerifier
+from worker_agent.webhooks.call_socket import CallSocketVerifier
 
 
 async def serve_webhook(app: App, command: WebhookCommand) -> Response:
@@ -31,7 +31,7 @@ async def serve_webhook(app: App, command: WebhookCommand) -> Response:
             case AnswerWebhook(_, task_id, state, result):
                 return command.respond(await webhook.answer(request, Outcome(task_id, state, json.loads(result))))
             case AdmitCall():
-                if not isinstance(webhook.verifier, RelayVerifier):
+                if not isinstance(webhook.verifier, CallSocketVerifier):
                     raise Forbidden(f"webhook {sent.path} takes no calls")
                 return command.respond(webhook.verifier.admit(request))
             case _:

@@ -86,13 +86,13 @@ class Resident:
 
         Examples:
             ```python
-            async def relay(http: httpx.AsyncClient, message: str) -> str:
+            async def converse(http: httpx.AsyncClient, message: str) -> str:
                 return (await http.post("/chat", content=message)).raise_for_status().text
 
 
             @app.task(serial=True)
             async def chat(ctx: Context, message: str) -> str:
-                return await program.turn(ctx, relay, message)
+                return await program.turn(ctx, converse, message)
             ```
         """
         if not isinstance(ctx, Context) or not ctx.user or not callable(function):

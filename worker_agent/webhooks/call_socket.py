@@ -8,7 +8,7 @@ from worker_agent.common.protocol.webhooks import AdmittedCall
 from worker_agent.webhooks.model import Verifier, WebhookRequest
 
 
-class RelayVerifier(Verifier):
+class CallSocketVerifier(Verifier):
     """Makes a webhook's path take WebSockets of Twilio's ConversationRelay. `verify` gets the handshake."""
 
     @abstractmethod

@@ -155,7 +155,7 @@ Global___ClockReading: _TypeAlias = ClockReading  # noqa: Y015
 
 @_typing.final
 class OtherClock(_message.Message):
-    """A relayed estimate of another master's wall clock."""
+    """A gossiped estimate of another master's wall clock."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

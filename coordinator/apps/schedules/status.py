@@ -1,4 +1,4 @@
-"""Decide what a schedule does next. Pure; the functions that take a status to advance change it in place.
+"""Decide what a schedule does next. No I/O; the functions that take a status to advance change it in place.
 
 One write claims a run and stores its task. Times that pass while it is unfinished are skipped, and
 all times that passed before a claim count as one. So runs never overlap, and an outage is followed by one run.

@@ -1,4 +1,4 @@
-"""Convert the drafts and messages of a followed thread to incremental updates for a reader. Pure."""
+"""Convert the drafts and messages of a followed thread to incremental updates for a reader. No I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The rules of a search: its limits, what matches, and the excerpt that shows it. Pure."""
+"""The rules of a search: its limits, what matches, and the excerpt that shows it. No I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The condition language of scaling rules, capacity levels, bottleneck signatures and alerts. Pure.
+"""The condition language of scaling rules, capacity levels, bottleneck signatures and alerts. No I/O.
 
     avg(cpu_percent, 2m) > 70% or (gpt_response_time > 2s and healthy_instances < total_instances * 0.8)
 

@@ -1,4 +1,4 @@
-"""Samples: how workers summarize events, and how the summaries combine. Pure.
+"""Samples: how workers summarize events, and how the summaries combine. No I/O.
 
 Workers send rates and means instead of counters, so a new leader needs only one report and a lost report costs nothing.
 """

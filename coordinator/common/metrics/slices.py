@@ -1,4 +1,4 @@
-"""Latency histograms for 10-second *slices* of time, and their sums over all workers on the leader. Pure."""
+"""Latency histograms for 10-second *slices* of time, and their sums over all workers on the leader. No I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lengthen failure detection timeouts for slow daemons, as in Lifeguard (Dadgar, Phillips and Currey, 2018). Pure.
+"""Lengthen failure detection timeouts for slow daemons, as in Lifeguard (Dadgar, Phillips and Currey, 2018). No I/O.
 
 Each class gives a *slowdown*: the factor, from 1 to `SLOWDOWN_MAX`, by which a failure detector multiplies its timeout.
 It is 1 on a healthy cluster. It only delays suspicion and never changes a lease, so safety does not depend on it.

@@ -1,4 +1,4 @@
-"""Fingerprints tell a retry from another request with the same request id. Pure.
+"""Fingerprints tell a retry from another request with the same request id. No I/O.
 
 Invariant: a fingerprint covers only what the caller asks for, so all attempts of a request have the same one. It never
 covers credentials, routing, or what a server derives from its clock or state. Fingerprints are stored, so their

@@ -9,7 +9,7 @@ Message = TypeVar("Message")
 
 
 class SendQueue(Generic[Message]):
-    """Two FIFO lanes. The bulk lane is served only while the control lane is empty."""
+    """Two FIFO queues. The bulk queue is served only while the control queue is empty."""
 
     def __init__(self) -> None:
         self.control: deque[Message] = deque()
@@ -19,7 +19,7 @@ class SendQueue(Generic[Message]):
         return len(self.control) + len(self.bulk)
 
     def put(self, message: Message, *, is_bulk: bool) -> None:
-        """Append a message to its lane."""
+        """Append a message to its queue."""
         (self.bulk if is_bulk else self.control).append(message)
 
     def pop(self) -> Message:

@@ -50,13 +50,13 @@ async def accept_forever(
     accepts_per_s: int,
     *,
     is_lossless: bool = False,
-    has_credit: Callable[[], bool] = lambda: False,
+    has_exemptions: Callable[[], bool] = lambda: False,
 ) -> None:
     """Pass each new socket and its remote address to `on_accept`, until cancelled or the listener is shut down.
 
     The rate bounds the CPU time that a flood can take. It also gives each connection time to authenticate before newer
     ones displace it. Other clients wait in the kernel's backlog. The rate falls while the loop is late, because a
-    fixed one would take all the time of a process that gets only a part of a core. While the port `has_credit`,
+    fixed one would take all the time of a process that gets only a part of a core. While the port `has_exemptions`,
     which `on_accept` must use up, a connection does not count against the rate. It still counts against the number
     that one pass of the loop accepts, which falls too, because all other work waits for that pass.
 
@@ -67,13 +67,13 @@ async def accept_forever(
     accept: Callable[[socket.socket], Awaitable[tuple[socket.socket, Any]]]
     accept = _accept if is_lossless and os.name != "nt" else loop.sock_accept
     while True:
-        accepted = without_credit = 0
+        accepted = limited = 0
         try:
             connection, remote = await accept(listener)
             while True:
                 accepted += 1
-                if not has_credit():
-                    without_credit += 1
+                if not has_exemptions():
+                    limited += 1
                 on_accept(connection, f"{remote[0]}:{remote[1]}")
                 if accepted == batch_size:
                     break
@@ -86,7 +86,7 @@ async def accept_forever(
             _log.warning("cannot accept connections: %s", error.strerror or error)  # Probably out of descriptors.
             await asyncio.sleep(ACCEPT_RETRY_S)
         late_at_s = loop.time() + ACCEPT_INTERVAL_S + LATE_S
-        await asyncio.sleep(without_credit / accepts_per_s if batch_size == batch_size_max else ACCEPT_INTERVAL_S)
+        await asyncio.sleep(limited / accepts_per_s if batch_size == batch_size_max else ACCEPT_INTERVAL_S)
         batch_size = max(1, batch_size // 4) if loop.time() > late_at_s else min(batch_size + 1, batch_size_max)
 
 

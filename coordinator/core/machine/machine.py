@@ -1,4 +1,4 @@
-"""The replicated state machine: (state, command, index, time) -> transition. Pure and deterministic.
+"""The replicated state machine: (state, command, index, time) -> transition. Deterministic, and no I/O.
 
 Every master applies the same entries in the same order, so results must depend only on the arguments: no clock, no
 randomness, no iteration in map order. Time is the highest timestamp of any entry so far and never decreases. A refused

@@ -51,7 +51,7 @@ class Components:
 
     executor: Executor
     """Runs snapshot I/O, one operation at a time."""
-    journal: RaftLog
+    raft_log: RaftLog
     voter_identity: VoterIdentity
     consensus: Consensus
 
@@ -68,7 +68,7 @@ class Factories:
     """Creates the executor for snapshot I/O, given the name prefix of its thread."""
     identity: Callable[[Path], DiskIdentity] = DiskIdentity
     snapshots: Callable[..., SnapshotStore] = SnapshotStore
-    journal: Callable[[Path, str], RaftLog] = RaftLog
+    raft_log: Callable[[Path, str], RaftLog] = RaftLog
     consensus: Callable[..., Consensus] = Consensus
 
 
@@ -179,11 +179,11 @@ class RaftNode:
         snapshots = self._factories.snapshots(directory, executor, machine.encode, machine.decode)
         snapshots.on_written = self._wake_from_thread
         voter_identity = VoterIdentity(self._transport, identity, machine, self._settings)
-        journal = self._factories.journal(directory, f"{self._cluster_name}/{self.self_id}")
+        raft_log = self._factories.raft_log(directory, f"{self._cluster_name}/{self.self_id}")
         try:
             consensus = self._factories.consensus(
                 transport=self._transport,
-                journal=journal,
+                raft_log=raft_log,
                 snapshots=snapshots,
                 apply=machine.apply,
                 settings=self._settings,
@@ -193,9 +193,9 @@ class RaftNode:
             )
             voter_identity.attach(consensus)
         except BaseException:
-            journal.close()
+            raft_log.close()
             raise
-        self._components = Components(executor, journal, voter_identity, consensus)
+        self._components = Components(executor, raft_log, voter_identity, consensus)
         self._consensus = self._proposals.consensus = consensus
 
     async def stop(self) -> None:
@@ -204,7 +204,7 @@ class RaftNode:
         if self._consensus and components:
             # Best effort: store the log's last index, so that a restart detects data lost while the master was down.
             with contextlib.suppress(OSError):
-                components.journal.mark()
+                components.raft_log.mark()
         self._halt()
         await self._transport.close()
         if self._closing:
@@ -304,12 +304,12 @@ class RaftNode:
         return self._consensus.adaptive_timeout.lateness if self._consensus else Lateness()
 
     def sync_s(self) -> float:
-        """Return the total time that the event loop has spent syncing the journal."""
-        return self._components.journal.syncs.sum_s if self._components else 0.0
+        """Return the total time that the event loop has spent syncing the log."""
+        return self._components.raft_log.syncs.sum_s if self._components else 0.0
 
     def recent_sync_ms(self) -> float:
-        """Return the median duration of the journal's latest syncs, or 0 if there were too few."""
-        return self._components.journal.recent_syncs.median_ms(time.perf_counter()) if self._components else 0.0
+        """Return the median duration of the log's latest syncs, or 0 if there were too few."""
+        return self._components.raft_log.recent_syncs.median_ms(time.perf_counter()) if self._components else 0.0
 
     def peer_progress(self, id: str) -> PeerProgress | None:
         """Return the leader's view of a peer, or None if the peer is disconnected."""
@@ -326,8 +326,8 @@ class RaftNode:
             term=consensus.term,
             commit_index=consensus.commit_index,
             applied_index=consensus.applied_index,
-            log_entries=len(components.journal),
-            log_bytes=components.journal.size_bytes,
+            log_entries=len(components.raft_log),
+            log_bytes=components.raft_log.size_bytes,
             connected_peers=self._transport.connected_ids,
         )
 

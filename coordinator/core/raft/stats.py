@@ -98,7 +98,7 @@ class RaftStats:
     pre_votes: int
     """Pre-vote rounds started by this process."""
     syncs: DurationHistogram
-    """Journal fsync latency."""
+    """The log's fsync latency."""
     traffic: Traffic
     proposals: int
     """Number of commands proposed on this master that still await a result."""

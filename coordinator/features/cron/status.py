@@ -1,4 +1,4 @@
-"""Cron's share of the cluster status, the worker list, drain checks and `/health`. Pure."""
+"""Cron's share of the cluster status, the worker list, drain checks and `/health`. No I/O."""
 
 from __future__ import annotations
 

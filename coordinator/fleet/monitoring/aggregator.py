@@ -1,4 +1,4 @@
-"""Combine the workers' reports into the current values of the cluster, pools, workers, classes and stages. Pure.
+"""Combine the workers' reports into the current values of the cluster, pools, workers, classes and stages. No I/O.
 
 Invariants:
 - A stale report is dropped, so a silent source becomes "no data" instead of a frozen value.

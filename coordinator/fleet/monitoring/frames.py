@@ -1,4 +1,4 @@
-"""Frames: all values of one scope in one time bucket, packed as 32-bit floats with NaN for no data. Pure.
+"""Frames: all values of one scope in one time bucket, packed as 32-bit floats with NaN for no data. No I/O.
 
 A frame of 1,000 workers takes about 160 kB. It is the unit of storage and of transfer between masters, so neither
 costs an object or a database row per value.

@@ -1,4 +1,4 @@
-"""Decide which handlers hang, from the reports of all dispatchers of a pool. Pure.
+"""Decide which handlers hang, from the reports of all dispatchers of a pool. No I/O.
 
 A handler counts as hanging if none of its attempts has succeeded recently, and several have made no progress for much
 longer than its *usual quiet time*: the longest pause in a recent successful attempt. Without that baseline, a hang

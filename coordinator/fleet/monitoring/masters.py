@@ -1,4 +1,4 @@
-"""Derive the masters' health metrics from the reports that they send when they poll the leader. Pure."""
+"""Derive the masters' health metrics from the reports that they send when they poll the leader. No I/O."""
 
 from __future__ import annotations
 

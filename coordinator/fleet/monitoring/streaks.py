@@ -1,4 +1,4 @@
-"""Count the tasks in a row that a handler has failed, across all shard workers. Pure.
+"""Count the tasks in a row that a handler has failed, across all shard workers. No I/O.
 
 The workers' clocks order the results, so a failure within their skew of a success may be counted on its wrong side.
 """

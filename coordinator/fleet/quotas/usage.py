@@ -1,4 +1,4 @@
-"""Sum the tokens and costs of model calls from the usage history. Pure."""
+"""Sum the tokens and costs of model calls from the usage history. No I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The replicated task catalog: its tables, its commands, and the view that callers get. Pure.
+"""The replicated task catalog: its tables, its commands, and the view that callers get. No I/O.
 
 Each instance registers the task and pipeline definitions of its app. The latest permitted registration of a name wins
 (ownership.py). Definitions outlive their instances, so a pool can scale to zero and two versions of an app can overlap.

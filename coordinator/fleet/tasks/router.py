@@ -2,11 +2,11 @@
 
 A task's id derives from its idempotency key or from a nonce that the router adds, so retries apply once.
 
-Submissions wait in send queues called *lanes*, normally one per shard. Each has one batch in flight, which keeps the
+Submissions wait in send queues, normally one per shard. Each has one batch in flight, which keeps the
 order; whatever arrives meanwhile forms the next batch. The owner defers a submission whose arguments take long to
-validate. The router then resends it, and that user's later submissions, in a separate lane, so other users do not wait.
+validate. The router then resends it, and that user's later submissions, in a separate queue, so others do not wait.
 
-An interactive turn may wait for admission at its owner. Only the later messages of its thread share its lane.
+An interactive turn may wait for admission at its owner. Only the later messages of its thread share its queue.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Sender(NamedTuple):
     """An interactive turn's thread id, or else its nonce or idempotency key. Empty for other tasks."""
 
 
-Lane = int | Sender
+QueueKey = int | Sender
 """The key of a send queue of submissions: a shard's id, or a `Sender` that has a queue of its own."""
 CredentialSource = Callable[[], TaskCredential]
 Meter = Callable[[Message | None], Awaitable[None]]
@@ -109,7 +109,7 @@ class _Unsent:
 class _Unanswered:
     """The number of one sender's unanswered submissions, and their send queue, which its later ones must also use."""
 
-    lane: Lane
+    queue_key: QueueKey
     count: int
 
 
@@ -121,9 +121,9 @@ class TaskRouter:
         self.calls = calls
         self.meter: Meter | None = None
         self._timeout_s = masters.timeout_s
-        self._submissions: dict[Lane, list[_Unsent]] = {}
+        self._submissions: dict[QueueKey, list[_Unsent]] = {}
         """The unsent submissions in each send queue. An entry exists while the queue's asyncio task runs."""
-        self._lane_tasks: dict[Lane, asyncio.Task[None]] = {}
+        self._queue_tasks: dict[QueueKey, asyncio.Task[None]] = {}
         self._unanswered: dict[Sender, _Unanswered] = {}
         self._streams: dict[str, FollowStream] = {}
         self._credential: CredentialSource | None = None
@@ -228,18 +228,18 @@ class TaskRouter:
             submission.credential.CopyFrom(self._credential())
         if trace_context and not submission.trace_context:
             submission.trace_context.update(trace_context)
-        lane: Lane
+        queue_key: QueueKey
         if submission.is_interactive:
             sender = Sender(tenant, submission.thread or submission.nonce or submission.idempotency_key)
-            lane = sender
+            queue_key = sender
         else:
             sender = Sender(tenant)
-            lane = table.locate(tenant).shard_id if len(table) else 0
-        unanswered = self._unanswered.setdefault(sender, _Unanswered(lane, count=0))
+            queue_key = table.locate(tenant).shard_id if len(table) else 0
+        unanswered = self._unanswered.setdefault(sender, _Unanswered(queue_key, count=0))
         unanswered.count += 1
-        lane = unanswered.lane
+        queue_key = unanswered.queue_key
         item = _Unsent(submission, sender, future, ends_s=future.get_loop().time() + submission.deadline_s)
-        self._append(lane, item)
+        self._append(queue_key, item)
         if submission.is_interactive:
             future.add_done_callback(partial(self._withdraw_if_cancelled, item))
         return future
@@ -254,18 +254,18 @@ class TaskRouter:
         unanswered = self._unanswered[item.sender]
         if unanswered.count == 1:  # Otherwise the thread's other messages may be in the same call.
             del self._unanswered[item.sender]
-            self._submissions.pop(unanswered.lane, None)
-            self._lane_tasks.pop(unanswered.lane).cancel()
+            self._submissions.pop(unanswered.queue_key, None)
+            self._queue_tasks.pop(unanswered.queue_key).cancel()
 
-    def _append(self, lane: Lane, item: _Unsent) -> None:
-        if lane not in self._submissions:
-            self._submissions[lane] = []
+    def _append(self, queue_key: QueueKey, item: _Unsent) -> None:
+        if queue_key not in self._submissions:
+            self._submissions[queue_key] = []
             if item.submission.is_interactive and self._needs_screening(item.submission):
-                sending = self._screen_and_send(lane, first=item)
+                sending = self._screen_and_send(queue_key, first=item)
             else:
-                sending = self._send_submissions(lane)
-            self._lane_tasks[lane] = self._background.spawn(sending)
-        self._submissions[lane].append(item)
+                sending = self._send_submissions(queue_key)
+            self._queue_tasks[queue_key] = self._background.spawn(sending)
+        self._submissions[queue_key].append(item)
 
     def _needs_screening(self, turn: TaskSubmission) -> bool:
         if not self._screening.applies_to(turn):
@@ -273,13 +273,13 @@ class TaskRouter:
         priority = turn.priority or model.declared_priority(self.catalog.current, turn.name)
         return priority != TASK_PRIORITY_P0
 
-    async def _screen_and_send(self, lane: Lane, first: _Unsent) -> None:
+    async def _screen_and_send(self, queue_key: QueueKey, first: _Unsent) -> None:
         with suppress(CoordinatorError):
             table = await self.calls.map.table(self._timeout_s)
             refusal = await self._screening.screen(first.submission, table.locate(first.sender.tenant).address)
             if refusal:
-                self._answer(self._submissions[lane].pop(0), refusal)
-        await self._send_submissions(lane)
+                self._answer(self._submissions[queue_key].pop(0), refusal)
+        await self._send_submissions(queue_key)
 
     async def _screen_turns(self, turns: list[TaskSubmission]) -> list[errors.TooBusy | None]:
         request = task_pb2.ScreenTurnsRequest(turns=turns)
@@ -296,18 +296,18 @@ class TaskRouter:
             return [None] * len(turns)
         return [errors.TooBusy(model.BUSY_MESSAGE, each) if each else None for each in response.retry_after_s]
 
-    async def _send_submissions(self, lane: Lane) -> None:
-        while queued := self._submissions[lane]:
-            self._submissions[lane] = []
+    async def _send_submissions(self, queue_key: QueueKey) -> None:
+        while queued := self._submissions[queue_key]:
+            self._submissions[queue_key] = []
             failure: CoordinatorError | None = None
             for batch in model.batches(queued, lambda item: item.submission.ByteSize()):
-                batch = [item for item in batch if not self._has_left(lane, item)]
+                batch = [item for item in batch if not self._has_left(queue_key, item)]
                 outcomes: list[Submitted] = []
                 if failure and not failure.DEFINITE:
                     failure = errors.Overloaded(f"not sent, because earlier tasks got no answer: {failure}", 1.0)
                 try:
                     if batch and not failure:  # After a failure, do not spend another timeout on each remaining batch.
-                        outcomes = await self._send_batch(batch, may_defer=isinstance(lane, int))
+                        outcomes = await self._send_batch(batch, may_defer=isinstance(queue_key, int))
                 except CoordinatorError as error:
                     failure = error
                 for index, item in enumerate(batch):
@@ -319,17 +319,17 @@ class TaskRouter:
                         self._move(item)
                     else:
                         self._answer(item, outcome)
-        del self._submissions[lane]
-        del self._lane_tasks[lane]
+        del self._submissions[queue_key]
+        del self._queue_tasks[queue_key]
 
     def _move(self, item: _Unsent) -> None:
         """Requeue a submission in a separate send queue for its sender, which the sender's later ones will also use."""
-        self._unanswered[item.sender].lane = item.sender
+        self._unanswered[item.sender].queue_key = item.sender
         self._append(item.sender, item)
 
-    def _has_left(self, lane: Lane, item: _Unsent) -> bool:
+    def _has_left(self, queue_key: QueueKey, item: _Unsent) -> bool:
         """Move a submission to its sender's separate send queue if there is one by now, and return whether it moved."""
-        has_left = self._unanswered[item.sender].lane != lane
+        has_left = self._unanswered[item.sender].queue_key != queue_key
         if has_left:
             self._append(item.sender, item)
         return has_left

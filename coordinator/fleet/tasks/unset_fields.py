@@ -1,4 +1,4 @@
-"""Tell the reader of a model's JSON which fields were never set, so that `exclude_unset` works for it too. Pure.
+"""Tell the reader of a model's JSON which fields were never set, so that `exclude_unset` works for it too. No I/O.
 
 The JSON itself keeps every field, because its reader may take it as a dictionary, or need the fields to choose a class.
 The unset ones are listed beside it, in the form of pydantic's `exclude`: `{"patch": {"email": true}}`.

@@ -16,7 +16,7 @@ NAMES_MAX = 10_000
 
 
 class SharedUsage:
-    """Sums up how much of each shared limit the shard workers use, from their latest DispatcherSamples.usage. Pure."""
+    """Sums up how much of each shared limit the shard workers use, from their latest reports. No I/O."""
 
     def __init__(self) -> None:
         self._by_worker: dict[str, dict[str, float]] = {}

@@ -1,4 +1,4 @@
-"""The limits of waits and signals, which the SDK, the client and the owner all check. Pure."""
+"""The limits of waits and signals, which the SDK, the client and the owner all check. No I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Check a worker's session messages against the constraints in its certificate (common/tls/constraints.py). Pure."""
+"""Check a worker's session messages against the constraints in its certificate (common/tls/constraints.py). No I/O."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ class Violation(AssertionError):
 
 
 class WatchedJournal(RaftLog):
-    """The real journal, which also records the entries that were added and synced."""
+    """The real log, which also records the entries that were added and synced."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         self._new: list[tuple[int, int]] = []
@@ -85,10 +85,10 @@ class Checks:
         consensus = master.consensus
         if consensus is None:
             return
-        self._durable_term.setdefault(master.disk, {}).update(master.journal.durable)
-        master.journal.durable.clear()
-        self._match_logs(master, master.journal.added)
-        master.journal.added.clear()
+        self._durable_term.setdefault(master.disk, {}).update(master.raft_log.durable)
+        master.raft_log.durable.clear()
+        self._match_logs(master, master.raft_log.added)
+        master.raft_log.added.clear()
         if consensus.commit_index != self._seen_commit[master.id]:
             self._commit_moved(master, consensus.commit_index, consensus.term)
         if consensus._engine.elections and not consensus.voters.is_voter:
@@ -141,8 +141,8 @@ class Checks:
         consensus = master.consensus
         assert consensus is not None
         self._seen_commit[master.id] = consensus.commit_index
-        journal = master.journal
-        held = [(index, term, journal.term_at(index - 1), command) for command, index, term in list(journal)]
+        raft_log = master.raft_log
+        held = [(index, term, raft_log.term_at(index - 1), command) for command, index, term in list(raft_log)]
         self._match_logs(master, held)
         durable = self._durable_term.setdefault(master.disk, {})
         for index in [index for index in durable if index <= consensus.commit_index]:
@@ -194,11 +194,11 @@ class Checks:
 
 
 def _entry(master: Master, index: int) -> tuple[int, bytes] | None:
-    journal = master.journal
-    position = index - journal[0][1]
-    if not 0 <= position < len(journal):
+    raft_log = master.raft_log
+    position = index - raft_log[0][1]
+    if not 0 <= position < len(raft_log):
         return None
-    command, _, term = journal[position]
+    command, _, term = raft_log[position]
     return term, command
 
 

@@ -1,11 +1,11 @@
-"""An in-memory disk under the real journal, vote file and snapshot store. Unsynced data may be lost or torn.
+"""An in-memory disk under the real log, vote file and snapshot store. Unsynced data may be lost or torn.
 
 The disk tracks the visible and the durable state of each file and of the directory. Only `fsync` makes anything
 durable: a file's bytes, or the directory's entries. A killed process loses nothing. A power cut keeps a random prefix
 of the changes since the last sync, separately for each file and for the directory. The last surviving write may be
 torn: cut short, or with sectors that were never written.
 
-`installed` replaces `os` in journal.py, segment.py and runtime/files.py. Paths are `DiskPath` objects, which implement
+`installed` replaces `os` in log.py, segment.py and runtime/files.py. Paths are `DiskPath` objects, which implement
 the parts of `pathlib.Path` that the code under test uses.
 """
 
@@ -23,7 +23,7 @@ from types import TracebackType
 from typing import Any, cast
 
 from coordinator.common.runtime import files
-from coordinator.core.raft.storage import log as journal
+from coordinator.core.raft.storage import log as log_module
 from coordinator.core.raft.storage import segment
 
 SECTOR_BYTES = 512
@@ -350,8 +350,8 @@ class _DiskOs:
 
 @contextmanager
 def installed() -> Iterator[None]:
-    """Redirect journal.py, segment.py and runtime/files.py to simulated disks inside the block."""
-    log, small, parts = cast("Any", journal), cast("Any", files), cast("Any", segment)
+    """Redirect log.py, segment.py and runtime/files.py to simulated disks inside the block."""
+    log, small, parts = cast("Any", log_module), cast("Any", files), cast("Any", segment)
     real = log.os, log._fdatasync, small.os, parts.os
     log.os, log._fdatasync, small.os, parts.os = _DiskOs, _DiskOs.fsync, _DiskOs, _DiskOs
     try:

@@ -134,9 +134,9 @@ class Master:
         return self.node._components
 
     @property
-    def journal(self) -> Any:
-        """The journal. The master must be running."""
-        return self._components.journal
+    def raft_log(self) -> Any:
+        """The log. The master must be running."""
+        return self._components.raft_log
 
     @property
     def voter_identity(self) -> VoterIdentity:
@@ -347,7 +347,7 @@ class Master:
             executor=lambda name: LaterExecutor(self),
             identity=identify,
             snapshots=partial(SnapshotStore, monotonic=self.monotonic_s),
-            journal=partial(world.journal_type, segment_bytes_max=world.segment_bytes_max),
+            raft_log=partial(world.journal_type, segment_bytes_max=world.segment_bytes_max),
             consensus=partial(world.consensus_type, protections=world.protections),
         )
 

@@ -1,7 +1,7 @@
 """A cluster of masters in one thread, with one seed deciding everything.
 
 The masters run the real RaftNode: PySyncObj, transport and links, proposals, barriers, leadership transfer, voter
-identity, consensus, journal, snapshots and state machine. The rest is simulated: event loops (event_loop.py), processes
+identity, consensus, log, snapshots and state machine. The rest is simulated: event loops (event_loop.py), processes
 and drifting clocks (master.py), sockets (net.py), disks (disk.py), faults (faults.py), clients (clients.py), and an
 operator who replaces lost disks (operator.py). There is no TLS. checks.py has the invariants.
 
@@ -240,7 +240,7 @@ class World:
         if any(master.consensus is None for master in members):
             return False
         applied = {master.consensus and master.consensus.applied_index for master in members}
-        last = {master.journal[-1][1] for master in members}
+        last = {master.raft_log[-1][1] for master in members}
         return len(applied) == 1 and applied == last and self.operator.replacing is None
 
     def _show_masters(self) -> str:

@@ -7,7 +7,7 @@ from coordinator.common.model.errors import Forbidden
 from worker_agent import App, Context, FrontEnd
 from worker_agent.common.protocol.webhooks import AdmittedCall
 from worker_agent.webhooks import Reply, WebhookRequest
-from worker_agent.webhooks.call_socket import RelayVerifier
+from worker_agent.webhooks.call_socket import CallSocketVerifier
 
 app = App()
 
@@ -35,7 +35,7 @@ async def large(ctx: Context, size_chars: int) -> str:
     return "a" * size_chars
 
 
-class Anybody(RelayVerifier):
+class Anybody(CallSocketVerifier):
     """Passes every request and every WebSocket handshake, but admits no call."""
 
     async def verify(self, request: WebhookRequest) -> str:

@@ -1,4 +1,4 @@
-"""Masters in virtual time without sockets, using the real Consensus, PySyncObj, journal and snapshots.
+"""Masters in virtual time without sockets, using the real Consensus, PySyncObj, log and snapshots.
 
 Messages are real frames, delivered in order per link when the test asks. Cutting a link drops its frames in flight.
 """
@@ -118,7 +118,7 @@ class Network:
         self.links[id] = links
         self.masters[id] = Consensus(
             transport=links,
-            journal=RaftLog(directory, f"test/{id}"),
+            raft_log=RaftLog(directory, f"test/{id}"),
             snapshots=SnapshotStore(directory, InlineExecutor(), MACHINE.encode, MACHINE.decode),
             apply=MACHINE.apply,
             settings=self.settings,

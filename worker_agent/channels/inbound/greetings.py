@@ -1,4 +1,4 @@
-"""Limit the replies to strangers, which count against the same rate limit at the provider as those to users. Pure."""
+"""Limit the replies to strangers, which count against the same rate limit at the provider as those to users. No I/O."""
 
 from __future__ import annotations
 

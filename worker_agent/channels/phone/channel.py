@@ -26,7 +26,7 @@ from worker_agent.sdk.app import App
 from worker_agent.sdk.context import Context, current_context
 from worker_agent.sdk.steps import Step
 from worker_agent.webhooks import Outcome, Reply, Submit, WebhookRequest
-from worker_agent.webhooks.call_socket import RelayVerifier
+from worker_agent.webhooks.call_socket import CallSocketVerifier
 
 API_TIMEOUT_S = 30
 RING_S = 30
@@ -176,7 +176,7 @@ class Phone:
             register_task(app, function, channel=self.name, action=action, priority="P0" if is_caller_waiting else "")
         verifier = self._verifier
         app.webhook(menu.PATH, verify=verifier, reply=self._reply, wait_s=verifier.wait_s_max)(self._accept)
-        app.webhook(menu.RELAY_PATH, verify=_Relay(self._auth_token, self._menu, task))(lambda _: None)
+        app.webhook(menu.SOCKET_PATH, verify=_CallSocket(self._auth_token, self._menu, task))(lambda _: None)
 
     async def _accept(self, request: WebhookRequest) -> Submit | Reply:
         event = self._menu.on_request(request)
@@ -223,7 +223,7 @@ class Phone:
             current_context().log.warning("the call may not have been placed: %s", type(error).__name__)
 
 
-class _Relay(RelayVerifier):
+class _CallSocket(CallSocketVerifier):
     """Verifies ConversationRelay's WebSocket handshake, and identifies the caller by the setup message's ticket.
 
     The handshake's signature cannot do that, because it is the same for every call.
@@ -240,7 +240,7 @@ class _Relay(RelayVerifier):
 
     async def verify(self, request: WebhookRequest) -> str:
         signature = request.headers.get("x-twilio-signature", "")
-        urls = [self._menu.relay_url, f"{self._menu.relay_url}/"]  # Twilio may sign a handshake's URL with a slash.
+        urls = [self._menu.socket_url, f"{self._menu.socket_url}/"]  # Twilio may sign a handshake's URL with a slash.
         if not any(self._validator.validate(url, {}, signature) for url in urls):
             raise Forbidden("X-Twilio-Signature is missing or wrong; check the auth token and the channel's url")
         return "handshake"

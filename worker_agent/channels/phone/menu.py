@@ -14,7 +14,7 @@ from worker_agent.channels.phone.seal import Seal
 from worker_agent.webhooks import Reply, WebhookRequest
 
 PATH = "/channels/phone"
-RELAY_PATH = f"{PATH}/relay"
+SOCKET_PATH = f"{PATH}/relay"
 RETRIES = "#rc=3&rp=all"
 """Makes Twilio repeat a request that fails, as one does while a proxy still chooses a dead gateway."""
 TRIES_MAX = 3
@@ -52,11 +52,11 @@ class Menu:
 
     def __init__(self, *, url: str, auth_token: str, attributes: Mapping[str, str]) -> None:
         self._url = url.rstrip("/")
-        self.relay_url = "ws" + self._url.removeprefix("http") + RELAY_PATH
+        self.socket_url = "ws" + self._url.removeprefix("http") + SOCKET_PATH
         self.digits = Seal(auth_token, "digits")
         self.tickets = Seal(auth_token, "ticket")
         self._progress = Seal(auth_token, "progress")
-        self._attributes = {**DEFAULT_ATTRIBUTES, **attributes, **OWN_ATTRIBUTES, "url": self.relay_url}
+        self._attributes = {**DEFAULT_ATTRIBUTES, **attributes, **OWN_ATTRIBUTES, "url": self.socket_url}
 
     def url_for(self, progress: Progress) -> str:
         """Return a URL for Twilio to request. No two are equal, so a repeated entry does not look like a redelivery."""

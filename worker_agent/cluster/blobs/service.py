@@ -63,7 +63,7 @@ class Caller(Protocol):
 Identify = Callable[[Identity | None, TaskCredential, str, WorkerConstraints | None], Awaitable[Caller]]
 
 
-class _Lane:
+class _TransferLimit:
     """Limits the calls of one direction, and spaces them evenly. Owners take turns."""
 
     def __init__(self, rows: BlobRows, busy_share: float = 1) -> None:
@@ -100,8 +100,8 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         self._check_access = check_access
         self._rows = rows
         self._identify = identify
-        self._writes = _Lane(rows, BUSY_WRITE_SHARE)
-        self._reads = _Lane(rows)
+        self._writes = _TransferLimit(rows, BUSY_WRITE_SHARE)
+        self._reads = _TransferLimit(rows)
 
     async def OpenBlob(self, request: blob_pb2.OpenBlobRequest, context: Context) -> blob_pb2.OpenBlobResponse:
         caller = await self._authorize(request, context, is_write=True)

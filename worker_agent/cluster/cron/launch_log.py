@@ -1,6 +1,6 @@
 """A durable record of this worker's launches, so that no token starts twice and no result is lost.
 
-The journal is a file of JSON lines. One record is synced before a process starts and another before its result is
+The launch log is a file of JSON lines. One record is synced before a process starts and another before its result is
 reported, so after a crash the file lists every token that may have started.
 
     {"token": T, "run": R}                 token T starts as run R
@@ -89,11 +89,11 @@ class CronJournalEntry:
     acked: bool = False
 
 
-class LaunchJournal:
-    """The journal file and its in-memory index. Thread-safe; `write` and its callers block on disk I/O."""
+class LaunchLog:
+    """The launch log file and its in-memory index. Thread-safe; `write` and its callers block on disk I/O."""
 
     def __init__(self, directory: Path) -> None:
-        """Load or create the journal. Raises CorruptData if it is corrupt and OSError if it is unreadable."""
+        """Load or create the launch log. Raises CorruptData if it is corrupt and OSError if it is unreadable."""
         directory.mkdir(parents=True, exist_ok=True)
         self._path = directory / FILE_NAME
         self._io_lock = threading.Lock()
@@ -246,12 +246,12 @@ class LaunchJournal:
 
 
 class CommitQueue:
-    """Group commit for the journal: writes changes in order, one batch at a time. Not thread-safe."""
+    """Group commit for the launch log: writes changes in order, one batch at a time. Not thread-safe."""
 
-    def __init__(self, journal: LaunchJournal) -> None:
-        self._journal = journal
+    def __init__(self, launch_log: LaunchLog) -> None:
+        self._launch_log = launch_log
         # A dedicated thread, so that launches do not queue behind other work in the default executor.
-        self._pool = ThreadPoolExecutor(1, thread_name_prefix="launch-journal")
+        self._pool = ThreadPoolExecutor(1, thread_name_prefix="launch-log")
         self._waiting: list[tuple[tuple[Change, ...], asyncio.Future[None]]] = []
         self._task: asyncio.Task[None] | None = None
         self._hanging: asyncio.Future[None] | None = None
@@ -263,22 +263,22 @@ class CommitQueue:
 
     def mark_acked(self, token: str) -> None:
         """Apply an ack now and write it with the next batch."""
-        if self._journal.mark_acked(token):
+        if self._launch_log.mark_acked(token):
             self._add((Ack(token),)).add_done_callback(_log_failure)
 
     async def close(self) -> None:
-        """Flush pending changes and close the journal, unless a write is hanging."""
+        """Flush pending changes and close the launch log, unless a write is hanging."""
         while self._task is not None:
             await self._task
         self._pool.shutdown(wait=False)
         if not self._is_hanging:
-            self._journal.close()
+            self._launch_log.close()
 
     def _add(self, changes: tuple[Change, ...]) -> asyncio.Future[None]:
         future = asyncio.get_running_loop().create_future()
         self._waiting.append((changes, future))
         if self._task is None:
-            self._task = asyncio.create_task(self._work(), name="launch journal")
+            self._task = asyncio.create_task(self._work(), name="launch log")
         return future
 
     async def _work(self) -> None:
@@ -305,9 +305,9 @@ class CommitQueue:
 
     async def _write(self, changes: Sequence[Change]) -> None:
         if not self._is_hanging:
-            writing = asyncio.get_running_loop().run_in_executor(self._pool, self._journal.write, changes)
+            writing = asyncio.get_running_loop().run_in_executor(self._pool, self._launch_log.write, changes)
             done, _ = await asyncio.wait({writing}, timeout=WRITE_S_MAX)
-            if done or not self._journal.abandon(changes):
+            if done or not self._launch_log.abandon(changes):
                 return await writing
             writing.add_done_callback(asyncio.Future.exception)  # Avoids "exception was never retrieved".
             self._hanging = writing
@@ -316,7 +316,7 @@ class CommitQueue:
 
 def _log_failure(future: asyncio.Future[None]) -> None:
     if not future.cancelled() and (error := future.exception()) is not None:
-        _log.warning("failed to journal an ack; the result will be reported again after a restart: %s", error)
+        _log.warning("failed to record an ack; the result will be reported again after a restart: %s", error)
 
 
 def _without_output(report: session_pb2.LaunchReport) -> session_pb2.LaunchReport:
@@ -366,4 +366,4 @@ def _close(file: BinaryIO) -> None:
     try:
         file.close()
     except OSError as error:
-        _log.warning("failed to close the launch journal: %s", error)
+        _log.warning("failed to close the launch log: %s", error)

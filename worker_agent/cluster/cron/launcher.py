@@ -17,12 +17,12 @@ exits after the lease has expired never counts as a success: the launch may alre
 The lease stops a run only to make room for its retry. An attempt that no retry can follow needs the lease to start, and
 then goes on until its timeout (`Launch.timeout_without_lease_s`). The leader waits that long for its result.
 
-A dispatch arrives `start_in_ms` early, so that neither the journal write nor a command's confinement delays the start.
+A dispatch arrives `start_in_ms` early, so that neither writing its record nor a command's confinement delays the start.
 The process is set up at once, and held until it is due (hold.py). A run has not started until it is released: the
 leader can recall it, and it is declined if the lease ends or the agent shuts down.
 
-The worker has no queue. It declines a dispatch if all `launches_max` slots are in use, it is shutting down, the journal
-is not writable, no process can be created, or the platform cannot run the job. The decline is journaled (see
+The worker has no queue. It declines a dispatch if all `launches_max` slots are in use, it is shutting down, the log
+is not writable, no process can be created, or the platform cannot run the job. The decline is recorded (see
 results.py) and then reported. The leader picks another worker or queues the launch, so priorities apply cluster-wide
 and no launch waits for a busy worker while another is idle.
 """
@@ -58,7 +58,7 @@ from worker_agent.cluster.cron.command import (
     unsupported_reason,
 )
 from worker_agent.cluster.cron.hold import Hold
-from worker_agent.cluster.cron.launch_log import Begin, CommitQueue, CronJournalEntry, LaunchJournal
+from worker_agent.cluster.cron.launch_log import Begin, CommitQueue, CronJournalEntry, LaunchLog
 from worker_agent.cluster.cron.output import LaunchKey, LaunchOutputs, RunOutput
 from worker_agent.cluster.cron.program_check import ProgramCheck, ProgramChecker
 from worker_agent.cluster.cron.results import NEVER_RAN, ResultReporter
@@ -216,7 +216,7 @@ class Launcher:
         self._confinement = confinement
         self._app_variables = app_variables
         self._lease_grace_s = min(lease_grace_s, settings.stop_grace_s)
-        self._journal: LaunchJournal | None = None
+        self._launch_log: LaunchLog | None = None
         self._commits: CommitQueue | None = None
         self.outputs = LaunchOutputs(
             directory,
@@ -245,16 +245,16 @@ class Launcher:
         self._stopping = False
 
     async def start(self) -> None:
-        """Load the journal and kill processes left by a previous agent. Raises CorruptData or OSError.
+        """Load the launch log and kill processes left by a previous agent. Raises CorruptData or OSError.
 
         Must finish before the first Hello, so that `pending_reports` includes the previous agent's results.
         """
-        self._journal = await in_thread(LaunchJournal, self._directory)
-        self._commits = CommitQueue(self._journal)
+        self._launch_log = await in_thread(LaunchLog, self._directory)
+        self._commits = CommitQueue(self._launch_log)
         self._results = ResultReporter(self._commits, self._clock, self._on_report)
         self.watchdog.start()
         await self.outputs.start()
-        if unfinished := self._journal.unfinished():
+        if unfinished := self._launch_log.unfinished():
             if killed := await in_thread(kill_runs, {entry.run for entry in unfinished} - {NEVER_RAN}):
                 _log.warning("killed %d launch processes left by a previous agent", killed)
             for entry in unfinished:
@@ -290,7 +290,7 @@ class Launcher:
             if run.running is not None:
                 self._on_report(run.running)
             return
-        entry = self._require_journal().get(key.token)
+        entry = self._require_launch_log().get(key.token)
         if entry is not None:
             self._report_again(key, entry)
             return
@@ -305,11 +305,11 @@ class Launcher:
         self._tasks[key.token] = asyncio.create_task(self._run_and_release(run), name=f"launch {key.token}")
 
     def _report_again(self, key: LaunchKey, entry: CronJournalEntry) -> None:
-        """Report what became of an attempt that is only in the journal."""
+        """Report what became of an attempt that is only in the launch log."""
         if entry.report is not None:
             self._on_report(entry.report)
         elif entry.run == NEVER_RAN:
-            # A crash lost the report, but the journal still says that this token must not start.
+            # A crash lost the report, but the launch log still says that this token must not start.
             again = "the attempt was declined or cancelled before the worker restarted"
             self._require_results().refuse(report_of(key, decline=session_pb2.LAUNCH_DECLINE_BUSY, reason=again))
         else:
@@ -346,7 +346,7 @@ class Launcher:
             run.cancelled = reason
             run.stop_within(self._settings.stop_grace_s)
             return
-        entry = self._require_journal().get(key.token)
+        entry = self._require_launch_log().get(key.token)
         if entry is not None:
             self._report_again(key, entry)
         else:
@@ -383,13 +383,13 @@ class Launcher:
     def latest_attempt(self, job_id: str, scheduled_at_ms: int) -> int:
         """Return the highest attempt of a launch known to have run here, or 0."""
         known = [
-            attempt for attempt, run in self._require_journal().attempts(job_id, scheduled_at_ms) if run != NEVER_RAN
+            attempt for attempt, run in self._require_launch_log().attempts(job_id, scheduled_at_ms) if run != NEVER_RAN
         ]
         return max((*known, *self.outputs.attempts(job_id, scheduled_at_ms)), default=0)
 
     def knows(self, key: LaunchKey) -> bool:
-        """Return whether the journal or the stored output shows that the attempt ran here."""
-        entry = self._require_journal().get(key.token)
+        """Return whether the launch log or the stored output shows that the attempt ran here."""
+        entry = self._require_launch_log().get(key.token)
         ran = entry is not None and entry.run != NEVER_RAN
         return ran or key.attempt in self.outputs.attempts(*key[:2])
 
@@ -433,7 +433,7 @@ class Launcher:
                 run.abandon(SHUTDOWN_REASON, 0.0)
 
     async def stop(self, grace_s: float | None = None) -> None:
-        """Stop accepting dispatches, stop all runs and close the journal."""
+        """Stop accepting dispatches, stop all runs and close the launch log."""
         self._stopping = True
         await self.stop_all(grace_s)
         if self._results is not None:
@@ -444,9 +444,9 @@ class Launcher:
         await self.watchdog.stop()
         await self.outputs.close()
 
-    def _require_journal(self) -> LaunchJournal:
-        assert self._journal is not None, "call Launcher.start() first"
-        return self._journal
+    def _require_launch_log(self) -> LaunchLog:
+        assert self._launch_log is not None, "call Launcher.start() first"
+        return self._launch_log
 
     def _require_commits(self) -> CommitQueue:
         assert self._commits is not None, "call Launcher.start() first"
@@ -458,7 +458,7 @@ class Launcher:
 
     def _finished(self) -> list[session_pb2.LaunchReport]:
         """Return the unacknowledged results."""
-        return [] if self._journal is None else self._journal.unacked() + self._require_results().buffered
+        return [] if self._launch_log is None else self._launch_log.unacked() + self._require_results().buffered
 
     async def _run_and_release(self, run: CronRun) -> None:
         """Run one launch, then always free its slot and remove it from heartbeats."""

@@ -1,7 +1,7 @@
 """Check that a run's program is readable before starting it, because exec never returns on a hung mount.
 
 Starting a process blocks the event loop until exec completes (vfork, see child.py), normally for about 1 ms. A thread
-therefore reads the program first, and its interpreter if it is a script. This overlaps with the journal write and the
+therefore reads the program first, and its interpreter if it is a script. This overlaps with writing the log and the
 wait for the due time, so it adds no latency. A launch then waits at most CHECK_TIMEOUT_S longer. At most one thread
 checks each program at a time.
 

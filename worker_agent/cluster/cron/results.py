@@ -1,4 +1,4 @@
-"""Journal launch results and declines, then report them to the leader.
+"""Record launch results and declines, then report them to the leader.
 
 A result is normally durable before it is reported, so a crash cannot undo it. If the disk is full, failing or hung,
 that rule would leave launches unfinished indefinitely. The result is then buffered: it is reported at once, listed in
@@ -25,18 +25,18 @@ from worker_agent.cluster.cron.command import token_of
 from worker_agent.cluster.cron.launch_log import Begin, Change, CommitQueue, Finish
 
 NEVER_RAN = ""
-"""The run id journaled for a token that was declined, or cancelled before it was accepted."""
+"""The run id recorded for a token that was declined, or cancelled before it was accepted."""
 RETRY_S = 1.0
-"""Delay between attempts to write to a failed journal."""
+"""Delay between attempts to write to a failed launch log."""
 
 _log = logging.getLogger(__name__)
 
 BufferedResult = tuple[session_pb2.LaunchReport, tuple[Change, ...]]
-"""A result and the journal records still to be written for it."""
+"""A result and the launch log records still to be written for it."""
 
 
 class ResultReporter:
-    """Journals and reports results. Not thread-safe."""
+    """Records and reports results. Not thread-safe."""
 
     def __init__(
         self, commits: CommitQueue, clock: Clock, on_report: Callable[[session_pb2.LaunchReport], None]
@@ -45,11 +45,11 @@ class ResultReporter:
         self._clock = clock
         self._on_report = on_report
         self._refusals: dict[str, asyncio.Task[None]] = {}
-        """Journal writes in progress for tokens that will never start."""
+        """Record writes in progress for tokens that will never start."""
         self._buffered: dict[str, BufferedResult] = {}
         self._retrying: asyncio.Task[None] | None = None
         self.problem = ""
-        """Why the journal is not writable; empty while it is."""
+        """Why the launch log is not writable; empty while it is."""
 
     @property
     def buffered(self) -> list[session_pb2.LaunchReport]:
@@ -57,7 +57,7 @@ class ResultReporter:
         return [report for report, _ in self._buffered.values()]
 
     def is_refusing(self, token: str) -> bool:
-        """Return whether a refusal of the token is being journaled. It is reported afterwards."""
+        """Return whether a refusal of the token is being recorded. It is reported afterwards."""
         return token in self._refusals
 
     def get_buffered(self, token: str) -> session_pb2.LaunchReport | None:
@@ -66,17 +66,17 @@ class ResultReporter:
         return None if buffered is None else buffered[0]
 
     async def finish(self, report: session_pb2.LaunchReport) -> None:
-        """Journal the result of a run, then report it."""
+        """Record the result of a run, then report it."""
         report.finished_unix_ms = self._clock.wall_ms()
         await self._record(report, (Finish(token_of(report), report),))
 
     def refuse(self, report: session_pb2.LaunchReport) -> None:
-        """In the background, journal that a token will never start, then report it."""
+        """In the background, record that a token will never start, then report it."""
         token = token_of(report)
         self._refusals[token] = asyncio.create_task(self._refuse(token, report), name=f"refusal of {token}")
 
     async def decline(self, report: session_pb2.LaunchReport, reason: str) -> None:
-        """Journal that an accepted token will not start after all, then report the decline."""
+        """Record that an accepted token will not start after all, then report the decline."""
         report.state = types_pb2.LAUNCH_STATE_UNSPECIFIED
         report.decline, report.reason = session_pb2.LAUNCH_DECLINE_BUSY, reason
         report.finished_unix_ms = self._clock.wall_ms()
@@ -126,11 +126,11 @@ class ResultReporter:
 
     def _fail(self, error: Exception) -> None:
         if not self.problem:
-            _log.error("cannot write the launch journal; declining dispatches until it recovers: %s", error)
+            _log.error("cannot write the launch log; declining dispatches until it recovers: %s", error)
         what = error.strerror if isinstance(error, OSError) else None
-        self.problem = f"cannot write the launch journal: {what or error}"
+        self.problem = f"cannot write the launch log: {what or error}"
         if self._retrying is None:
-            self._retrying = asyncio.create_task(self._retry(), name="launch journal retry")
+            self._retrying = asyncio.create_task(self._retry(), name="launch log retry")
 
     async def _retry(self) -> None:
         while self.problem:
@@ -141,11 +141,11 @@ class ResultReporter:
                 self._fail(error)
             else:
                 self.problem = ""
-                _log.info("the launch journal is writable again")
+                _log.info("the launch log is writable again")
         self._retrying = None
 
     async def _write_buffered(self) -> None:
-        """Write all buffered results. Even an empty batch tests the disk, because the journal rewrites its file."""
+        """Write all buffered results. Even an empty batch tests the disk, because the launch log rewrites its file."""
         buffered = dict(self._buffered)
         await self._commits.commit(*(change for _, changes in buffered.values() for change in changes))
         for token in buffered:

@@ -37,7 +37,7 @@ def read_loop_times(process: psutil.Process, *, unanswered_s: float = 0.0) -> Lo
 
 
 class LoopUse:
-    """Moving averages of how busy one event loop is. Pure."""
+    """Moving averages of how busy one event loop is. No I/O."""
 
     def __init__(self, times: LoopTimes, now_s: float) -> None:
         self.busy_share = 0.0

@@ -1,4 +1,4 @@
-"""Turn the operations that were counted for each user into each shard's rate and busiest users. Pure.
+"""Turn the operations that were counted for each user into each shard's rate and busiest users. No I/O.
 
 A request only increments its user's counter. Each report empties the counters, and keeps `USERS_KEPT` users for a
 shard. So a shard's rate is complete, while a user's lacks the times at which the user was not among those.

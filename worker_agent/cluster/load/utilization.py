@@ -1,4 +1,4 @@
-"""Compute a worker's utilization: the highest of its shares of slots, memory and event loops. Pure."""
+"""Compute a worker's utilization: the highest of its shares of slots, memory and event loops. No I/O."""
 
 from __future__ import annotations
 

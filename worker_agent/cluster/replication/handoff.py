@@ -1,4 +1,4 @@
-"""Transfer the primary role directly between workers, with a pause of milliseconds. Pure.
+"""Transfer the primary role directly between workers, with a pause of milliseconds. No I/O.
 
 A cutover decided by the masters would add a Raft commit, an assignment and two syncs to the pause. Instead they decide
 in advance: a shard with `handoff_to` reserves its next epoch for that worker.

@@ -4,7 +4,7 @@
     send(is_response=False)      --> _Outgoing -- requests -->  Open --> on_message(is_response=False)
     on_message(is_response=True) <-- _Outgoing <-- responses -- Open <-- send(is_response=True)
 
-Each shard has its own send queue (lane) within a stream, so its messages stay in order and overtake other shards' large
+Each shard has its own send queue within a stream, so its messages stay in order and overtake other shards' large
 ones. Unsent messages are dropped when a stream closes, and `on_lost` is called before the next stream carries anything.
 A peer's new stream replaces its old one, since the peer has restarted or reconnected.
 """

@@ -1,4 +1,4 @@
-"""The messages that wait for a session's stream. Pure.
+"""The messages that wait for a session's stream. No I/O.
 
 gRPC buffers what the leader has not read, and the leader reads only one message of a stream in each iteration of its
 event loop. A heartbeat behind a few dozen launch reports would wait for seconds on a busy leader. Launch reports

@@ -1,4 +1,4 @@
-"""Choose log record timestamps, which determine when request IDs expire. Pure.
+"""Choose log record timestamps, which determine when request IDs expire. No I/O.
 
 Replicas expire request IDs by log timestamps alone, so they all agree. Timestamps must therefore not outrun real time:
 a wall clock that is an hour fast would expire an hour of IDs with one write, and those of the next hour immediately.

@@ -1,4 +1,4 @@
-"""Remember where to redirect requests for shards that this worker no longer hosts. Pure.
+"""Remember where to redirect requests for shards that this worker no longer hosts. No I/O.
 
 Invariant: ranges never overlap, so there are at most as many entries as shards. The most recently dropped shard wins:
 if a child moved after a split, only the child's entry has its new location.

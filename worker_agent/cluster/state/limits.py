@@ -1,4 +1,4 @@
-"""Measure users against their limits, and remember the tasks whose commits exceeded them. Pure.
+"""Measure users against their limits, and remember the tasks whose commits exceeded them. No I/O.
 
 A user's size is the keys, the values and the entries of the logs. Journals, blobs, threads and unswept log rows do
 not count.

@@ -1,4 +1,4 @@
-"""Store a user's logs as hidden rows, and turn appends, trims and deletions into effects. Pure.
+"""Store a user's logs as hidden rows, and turn appends, trims and deletions into effects. No I/O.
 
     KEY                 LOG_MARKER, so that a log is listed and counted like any other key
     totals              the user's LogTotals

@@ -127,7 +127,7 @@ Route = HostedShard | Forward | Hold | NotPrimary
 
 
 def choose_route(found: HostedShard | Elsewhere, scope: Routing, node_id: str) -> Route:
-    """Decide whether to run a request on the local shard, forward it, make it wait, or fail it. Pure."""
+    """Decide whether to run a request on the local shard, forward it, make it wait, or fail it. No I/O."""
     primary, shard_id = found.primary, found.shard_id
     is_behind = scope.hint.shard_id == shard_id != 0 and scope.hint.epoch > found.epoch
     if not isinstance(found, Elsewhere):

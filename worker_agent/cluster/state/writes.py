@@ -1,4 +1,4 @@
-"""Check a write's expected versions (optimistic concurrency), and turn it into unconditional effects. Pure.
+"""Check a write's expected versions (optimistic concurrency), and turn it into unconditional effects. No I/O.
 
 The primary evaluates a write against the applied rows and the pending writes (the Overlay), which are submitted but not
 yet applied.

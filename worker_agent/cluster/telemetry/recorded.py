@@ -1,4 +1,4 @@
-"""Combine the metrics that handler processes record, per pool and for the whole worker. Pure."""
+"""Combine the metrics that handler processes record, per pool and for the whole worker. No I/O."""
 
 from __future__ import annotations
 

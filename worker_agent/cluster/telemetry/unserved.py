@@ -1,4 +1,4 @@
-"""Tell the leader about requests that the cluster did not serve, so that their time counts as downtime. Pure."""
+"""Tell the leader about requests that the cluster did not serve, so that their time counts as downtime. No I/O."""
 
 from __future__ import annotations
 

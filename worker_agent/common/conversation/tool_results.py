@@ -1,4 +1,4 @@
-"""Put a result after each tool call of a turn, and write a placeholder where none is stored. Pure.
+"""Put a result after each tool call of a turn, and write a placeholder where none is stored. No I/O.
 
 Providers refuse a call without a result, and a turn that is stopped, fails or waits for an approval leaves such calls.
 A placeholder says that its call has not run only if the turn's events show that. Otherwise it says that the outcome is

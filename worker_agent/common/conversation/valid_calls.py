@@ -1,4 +1,4 @@
-"""Make a tool call's id, name and arguments valid for every provider's API. Pure.
+"""Make a tool call's id, name and arguments valid for every provider's API. No I/O.
 
 A model can write a call that its own provider, or the next one, refuses to read back. The call is stored, so every
 later turn of its thread would fail. Each repair depends only on the call and on those before it, so the beginning of a

@@ -5,7 +5,7 @@ A message on the wire is [kind, call number, bytes]. Only the worker that has di
 - Flow control. The reader of a call returns credit for what it has taken. `Call.write` waits while a window is unread,
   so a slow reader delays no other call.
 - Priority. A small message goes into the next frame. A large one is sent in pieces while the socket has room, so a
-  lease or an ack waits for one piece at most. Messages of one call stay in order if they have the same *lane*.
+  lease or an ack waits for one piece at most. Messages of one call stay in order if they have the same *queue number*.
 - Liveness. Each end sends something every period, and drops a link that has been silent for several.
   The accepting end answers a ping at once, so that the dialling end finds out sooner (client.py).
 """
@@ -69,16 +69,16 @@ class Call:
         self._writer: asyncio.Future[None] | None = None
         link.calls[number] = self
 
-    def send(self, message: Message, lane: int = 0) -> None:
+    def send(self, message: Message, queue_number: int = 0) -> None:
         """Send without waiting, unless the call has ended. Raises InvalidRequest if the message is too large."""
         if (size_bytes := len(data := message.SerializeToString())) > MESSAGE_BYTES_MAX:
             raise InvalidRequest(f"a message has {size_bytes} bytes, over {MESSAGE_BYTES_MAX}; send less at once")
         if not self.is_ended:
             self.unacked_bytes += size_bytes + OVERHEAD_BYTES
-            if size_bytes <= PIECE_BYTES and not self.link.lanes:
+            if size_bytes <= PIECE_BYTES and not self.link.queues:
                 self.link.send((MESSAGE, self.number, data), size_bytes + OVERHEAD_BYTES)
             else:
-                self.link.enqueue(MESSAGE, self.number, data, lane)
+                self.link.enqueue(MESSAGE, self.number, data, queue_number)
 
     async def write(self, message: Message) -> None:
         """Send once the window has room. One task may write at a time. Raises the error that has ended the call."""
@@ -90,7 +90,7 @@ class Call:
         self.send(message)
 
     def finish(self, error: CoordinatorError | None = None) -> None:
-        """End the call. The other end gets the error, if any, after the messages of lane 0."""
+        """End the call. The other end gets the error, if any, after the messages of queue 0."""
         if not self.is_ended:
             self.link.enqueue(END, self.number, encode_error(error).SerializeToString() if error else b"", 0)
             self.on_ended(error)
@@ -187,12 +187,12 @@ class Link(FrameProtocol):
         super().__init__(FRAME_BYTES_MAX)
         self.name = name
         self.calls: dict[int, Call] = {}
-        self.lanes: dict[tuple[int, int], deque[tuple[int, bytes]]] = {}
-        """By call and lane, the large messages and what follows them. The first lane is being sent."""
+        self.queues: dict[tuple[int, int], deque[tuple[int, bytes]]] = {}
+        """By call and queue number, the large messages and what follows them. The first queue is being sent."""
         self.held_bytes = 0
-        """The bytes buffered here: received messages that are unread, and unsent messages in `lanes`."""
+        """The bytes buffered here: received messages that are unread, and unsent messages in `queues`."""
         self._sent_bytes = 0
-        """The part of the first lane's first message that has been sent."""
+        """The part of the first queue's first message that has been sent."""
         self._pieces = bytearray()
         self.is_paused = self._is_draining = self._has_written = False
         self._silent_pings = 0
@@ -222,7 +222,7 @@ class Link(FrameProtocol):
     def fail(self, error: CoordinatorError) -> None:
         """End all calls with an error."""
         self.is_closed = True
-        self.lanes.clear()
+        self.queues.clear()
         if self._timer:
             self._timer.cancel()
         for call in list(self.calls.values()):
@@ -276,20 +276,20 @@ class Link(FrameProtocol):
 
     # Large messages
 
-    def enqueue(self, kind: int, number: int, data: bytes, lane: int) -> None:
-        """Send a message after the others of its lane."""
-        if len(data) <= PIECE_BYTES and (number, lane) not in self.lanes:
+    def enqueue(self, kind: int, number: int, data: bytes, queue_number: int) -> None:
+        """Send a message after the others of its queue."""
+        if len(data) <= PIECE_BYTES and (number, queue_number) not in self.queues:
             self.send((kind, number, data), len(data) + OVERHEAD_BYTES)
         else:
-            self.lanes.setdefault((number, lane), deque()).append((kind, data))
+            self.queues.setdefault((number, queue_number), deque()).append((kind, data))
             self.held_bytes += len(data) + OVERHEAD_BYTES
             self._drain_soon()
 
     def drop(self, number: int) -> None:
         """Forget the unsent messages of a call."""
-        for index, key in enumerate(list(self.lanes)):
+        for index, key in enumerate(list(self.queues)):
             if key[0] == number:
-                self.held_bytes -= sum(len(data) + OVERHEAD_BYTES for _, data in self.lanes.pop(key))
+                self.held_bytes -= sum(len(data) + OVERHEAD_BYTES for _, data in self.queues.pop(key))
                 if self._sent_bytes and not index:
                     self._sent_bytes = 0
                     self.send((LAST, 0, b""), OVERHEAD_BYTES)  # No call has this number.
@@ -302,29 +302,29 @@ class Link(FrameProtocol):
         self._drain_soon()
 
     def _drain_soon(self) -> None:
-        if self.lanes and not self._is_draining:
+        if self.queues and not self._is_draining:
             self._is_draining = True
             self.loop.call_soon(self._drain)
 
     def _drain(self) -> None:
-        """Send a few pieces. The lanes take turns, one large message each."""
+        """Send a few pieces. The queues take turns, one large message each."""
         self._is_draining = False
         for _ in range(FRAME_BYTES_MAX // 4 // PIECE_BYTES):
-            if self.is_paused or not self.lanes:
+            if self.is_paused or not self.queues:
                 return
-            key, lane = next(iter(self.lanes.items()))
-            data, start = lane[0][1], self._sent_bytes
+            key, queue = next(iter(self.queues.items()))
+            data, start = queue[0][1], self._sent_bytes
             is_last = start + PIECE_BYTES >= len(data)
             self._sent_bytes = 0 if is_last else start + PIECE_BYTES
             self.send((LAST if is_last else PIECE, key[0], memoryview(data)[start : start + PIECE_BYTES]), PIECE_BYTES)
             if is_last:
-                self.held_bytes -= len(lane.popleft()[1]) + OVERHEAD_BYTES
-                del self.lanes[key]
-                while lane and len(lane[0][1]) <= PIECE_BYTES:
-                    kind, data = lane.popleft()
+                self.held_bytes -= len(queue.popleft()[1]) + OVERHEAD_BYTES
+                del self.queues[key]
+                while queue and len(queue[0][1]) <= PIECE_BYTES:
+                    kind, data = queue.popleft()
                     self.held_bytes -= len(data) + OVERHEAD_BYTES
                     self.send((kind, key[0], data), len(data) + OVERHEAD_BYTES)
-                if lane:
-                    self.lanes[key] = lane
+                if queue:
+                    self.queues[key] = queue
             self.flush()
         self._drain_soon()

@@ -64,7 +64,7 @@ class LogWriter:
 
 
 class LogReader:
-    """Separates log records from a handler process's other output, in the executor. Pure."""
+    """Separates log records from a handler process's other output, in the executor. No I/O."""
 
     def __init__(self) -> None:
         self._unfinished = b""

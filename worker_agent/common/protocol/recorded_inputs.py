@@ -1,4 +1,4 @@
-"""Record the replies that an attempt got but did not journal, for `clusterctl replay`. Pure.
+"""Record the replies that an attempt got but did not journal, for `clusterctl replay`. No I/O.
 
 The executor keeps them in memory. If the attempt fails, they become one entry of its line log, which no retry reads.
 That entry is written with the traceback, and is deleted with the rest of the journal.

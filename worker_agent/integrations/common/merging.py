@@ -1,4 +1,4 @@
-"""Merge a framework's messages of each earlier turn with the thread's transcript. Pure.
+"""Merge a framework's messages of each earlier turn with the thread's transcript. No I/O.
 
 This implements invariants 2 and 3 of window.py. *Stored* messages are the framework's own, in its format. *Chat*
 messages come from the transcript, in the format of Chat Completions, and are converted last.

@@ -1,4 +1,4 @@
-"""Record and repeat changes to the object that an application hands to its tools. Pure.
+"""Record and repeat changes to the object that an application hands to its tools. No I/O.
 
 A snapshot covers containers and the fields of objects. Which fields depends on the object alone, and never on where its
 class comes from:

@@ -1,4 +1,4 @@
-"""Read what a provider has counted for a call: its tokens, and everything else that changes its price. Pure.
+"""Read what a provider has counted for a call: its tokens, and everything else that changes its price. No I/O.
 
 The APIs disagree about what a total includes. Here, input includes what was read from the cache and written to it, and
 output includes reasoning. The details are named as the units of genai-prices, whose own extractors need to be told the

@@ -1,4 +1,4 @@
-"""Choose what the journal keeps of prompts. Pure.
+"""Choose what the journal keeps of prompts. No I/O.
 
 Each request repeats the whole conversation, so storing it all would grow with the square of its length. A record
 therefore refers to an earlier call of the attempt for the messages that both start with. Of the rest it keeps a bounded

@@ -1,4 +1,4 @@
-"""Record the part of a prompt that repeats a thread as a range of positions. Pure.
+"""Record the part of a prompt that repeats a thread as a range of positions. No I/O.
 
 Every turn sends the history again, so a copy of it would be most of what a turn stores. The transcript has those
 messages already, and keeps them through summaries and rewinds. The record is only for people: no replay reads it.

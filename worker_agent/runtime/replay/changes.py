@@ -1,4 +1,4 @@
-"""Keep a handler's uncommitted changes small enough for one write. Pure."""
+"""Keep a handler's uncommitted changes small enough for one write. No I/O."""
 
 from coordinator.common.model.errors import PayloadTooLarge
 from coordinator.features.blobs.reference import REFERENCE_CHARS_MAX, ROW_INLINE_BYTES_MAX

@@ -1,4 +1,4 @@
-"""Decide which output to append and to retract. Pure.
+"""Decide which output to append and to retract. No I/O.
 
 The invariant: once the handler has returned, the output that is not retracted is what one uninterrupted attempt could
 have emitted. A value that an earlier attempt has emitted at the right place is not sent again.

@@ -3,7 +3,7 @@
 The invariant: they reach the worker in the order in which they were added, so the stored journal is always a prefix of
 what has happened. An entry, and whatever belongs to it in logs and threads, goes into one atomic write.
 
-Streamed output may wait for the process's next tick (../pacing.py). It leaves with the next write at the latest.
+Streamed output may wait for the process's next tick (../output_ticks.py). It leaves with the next write at the latest.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class JournalWriter:
 
     @cached_property
     def pace(self) -> Pace | None:
-        """The state for batching the attempt's streamed output (../pacing.py), or None if it is never delayed."""
+        """The state for batching the attempt's streamed output (../output_ticks.py), or None if it is never delayed."""
         return create_pace(self._loop, self._task_class)
 
     async def flush(self, *, is_lazy: bool = False) -> None:
@@ -119,7 +119,7 @@ class JournalWriter:
             await shield(self._call(appends))
 
     def stream_output(self, step: str, *, is_text: bool) -> None:
-        """Send a newly emitted value now, or with the next periodic batch (../pacing.py). Do not wait for a reply.
+        """Send a newly emitted value now, or with the next periodic batch (output_ticks.py). Do not wait for a reply.
 
         A step's first text leaves at once, and so does its first other value, such as reasoning.
         """

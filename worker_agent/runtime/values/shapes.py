@@ -1,4 +1,4 @@
-"""Store a value as JSON together with its types, so that it comes back as it was. Pure.
+"""Store a value as JSON together with its types, so that it comes back as it was. No I/O.
 
 A value that JSON can hold is stored as just that. Any other is stored as `{"$models": shape, "value": JSON}`, where the
 *shape* says which parts of the JSON stand for which types. It is apart from the data, so no data can pose as a type.

@@ -1,4 +1,4 @@
-"""Take apart the standard library's types that JSON lacks, and put them together again. Pure.
+"""Take apart the standard library's types that JSON lacks, and put them together again. No I/O.
 
 The parts of a value are simpler values, which shapes.py stores in their turn. Tags and parts are in the journals of
 tasks that are under way, so never change them.

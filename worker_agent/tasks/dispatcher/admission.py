@@ -1,4 +1,4 @@
-"""Admission control: store a turn that somebody waits for only when it can start. Pure. See ../load/README.md.
+"""Admission control: store a turn that somebody waits for only when it can start. No I/O. See ../load/README.md.
 
 Until then the turn waits in memory (waiting_turns.py), and if that takes too long, it is refused. An admitted turn has
 a start set aside for it, and goes first in its class, so it does not wait for the pacer a second time.

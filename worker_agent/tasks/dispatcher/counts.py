@@ -1,4 +1,4 @@
-"""Count the tasks of one pool, whether or not they are in memory. Pure.
+"""Count the tasks of one pool, whether or not they are in memory. No I/O.
 
 Invariant: no operation looks at all tasks, and nothing is kept for a user who has none.
 """

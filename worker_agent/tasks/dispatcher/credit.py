@@ -1,4 +1,4 @@
-"""How many more tasks a dispatcher may start on an event loop before that loop has caught up. Pure.
+"""How many more tasks a dispatcher may start on an event loop before that loop has caught up. No I/O.
 
 Each start takes one credit. When none is left, the loop is asked for a round (../load/rounds.py), whose end renews
 the credit.

@@ -1,4 +1,4 @@
-"""Predict whether a task can finish before its deadline. Pure.
+"""Predict whether a task can finish before its deadline. No I/O.
 
 Under overload, a queue in arrival order starts every task just before its deadline, so the slots are busy and nothing
 finishes. The dispatcher prevents that twice. It refuses a submission whose predicted wait is too long, and it expires a

@@ -1,4 +1,4 @@
-"""Tell instances which tasks wait for their slots, and how many slots they must keep for P0. Pure.
+"""Tell instances which tasks wait for their slots, and how many slots they must keep for P0. No I/O.
 
 A *demand* (`PoolDemand`) is a dispatcher's request for slots. An instance answers by *allotting* slots to that
 dispatcher. It also *keeps* some slots for *first tasks*, whose users have nothing running.

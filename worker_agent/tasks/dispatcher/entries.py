@@ -1,4 +1,4 @@
-"""What a dispatcher knows of a task, and what it needs from the task's owner. Pure.
+"""What a dispatcher knows of a task, and what it needs from the task's owner. No I/O.
 
 Invariant: a task's phase changes only through `Pool.move`, and its `lane_key` never changes while it is READY.
 """

@@ -1,4 +1,4 @@
-"""Sums over many instances, kept up to date so that no task has to look at all of them. Pure.
+"""Sums over many instances, kept up to date so that no task has to look at all of them. No I/O.
 
 Invariant: whoever changes what a measure reads of an offer calls `Offer.note_change`. Only those offers are measured
 again, and only when somebody asks.

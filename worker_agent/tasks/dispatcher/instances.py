@@ -1,4 +1,4 @@
-"""An instance as one dispatcher sees it: its stream, what it offers, and the attempts that it holds. Pure.
+"""An instance as one dispatcher sees it: its stream, what it offers, and the attempts that it holds. No I/O.
 
 Invariant: what is queued here is sent in order, on the current stream or not at all. After a reconnection, the owners
 reclaim their attempts and the instance sends its offers again.

@@ -1,4 +1,4 @@
-"""The rules that keep a ready task from a free slot. Pure.
+"""The rules that keep a ready task from a free slot. No I/O.
 
 Invariant: a rule only delays a task. The task stays READY and keeps its place in its lane, and no slot is requested for
 it meanwhile.

@@ -1,4 +1,4 @@
-"""Record the events of one pool in one dispatcher. reports.py reads them. Pure.
+"""Record the events of one pool in one dispatcher. reports.py reads them. No I/O.
 
 Invariant: a task's time to start, to its first output and to success are each observed once per run, from when it was
 first due. Time that the task asked for does not count: its delay, its waits for a time, a signal or a child, and the

@@ -1,4 +1,4 @@
-"""One shard worker's dispatcher, over all the shards that it owns. Pure.
+"""One shard worker's dispatcher, over all the shards that it owns. No I/O.
 
 Invariant: it stores nothing, so the owners' rows and the instances' offers are enough to rebuild it.
 

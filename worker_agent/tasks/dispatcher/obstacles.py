@@ -1,4 +1,4 @@
-"""Track which of a pool's tasks are in a provider outage, over a quota, or paused by a code change, and why. Pure.
+"""Track which of a pool's tasks are in a provider outage, over a quota, or paused by a code change, and why. No I/O.
 
 Invariant: each task backs off by itself, so one user's bad API key or one tool's outage delays no other task.
 """

@@ -1,4 +1,4 @@
-"""Limit how fast the tasks of an elastic pool start. Pure. See ../load/README.md.
+"""Limit how fast the tasks of an elastic pool start. No I/O. See ../load/README.md.
 
 A start needs credit (credit.py) from the instances, whose loops run the task, and from this worker, whose loop stores
 its writes. The instances' credit is added up, so that the balancer still chooses among all that keep up.

@@ -1,4 +1,4 @@
-"""The buffers between the stages of pipelines, which may be in different pools. Pure.
+"""The buffers between the stages of pipelines, which may be in different pools. No I/O.
 
 Invariant: only items that wait for a slot hold back the stage before them. Other items may wait for a task that has yet
 to pass through that stage, and counting them could deadlock the pipeline.

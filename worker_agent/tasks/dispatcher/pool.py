@@ -1,4 +1,4 @@
-"""One pool in one dispatcher: it moves tasks between phases, and gives the free slots to the ready ones. Pure.
+"""One pool in one dispatcher: it moves tasks between phases, and gives the free slots to the ready ones. No I/O.
 
 Invariant: a task is claimed only for a slot that an instance has reported as free or has allotted. The report can be
 out of date, and the instance then declines. While tasks remain that no slot is left for, the pool announces its demand

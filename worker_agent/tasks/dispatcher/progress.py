@@ -1,4 +1,4 @@
-"""Measure how long attempts go without progress: the running ones, and past ones that succeeded or suspended. Pure.
+"""Measure how long attempts go without progress: the running ones, and past ones that succeeded or suspended. No I/O.
 
 Invariant: time in a wait never counts. The leader compares the two measures; see
 coordinator/fleet/monitoring/hangs.py.

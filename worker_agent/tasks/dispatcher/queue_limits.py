@@ -1,4 +1,4 @@
-"""Decide whether a pool has room for a new task. Pure.
+"""Decide whether a pool has room for a new task. No I/O.
 
 Invariant: one user cannot fill a queue or a buffer, and a worker without queued tasks always has room for one. The
 totals of the other dispatchers are a heartbeat old, so a limit can be exceeded a little.

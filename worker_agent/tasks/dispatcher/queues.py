@@ -1,4 +1,4 @@
-"""The order in which ready tasks run. Pure.
+"""The order in which ready tasks run. No I/O.
 
 Invariant: all tasks of a *lane* can run in the same places, so a task that cannot run never blocks one that can. Lanes
 differ by class, handler and pipeline stage. Tasks in an outage, paused tasks that need one version of the app, and

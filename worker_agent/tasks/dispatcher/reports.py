@@ -1,4 +1,4 @@
-"""Describe one pool of one dispatcher: statistics for callers, and samples for the leader. Pure.
+"""Describe one pool of one dispatcher: statistics for callers, and samples for the leader. No I/O.
 
 Invariant: a report costs time in proportion to the lanes and the running attempts, and never to the queued tasks.
 """

@@ -1,4 +1,4 @@
-"""The instances that serve one pool: which of them may run a task, and which one gets it. Pure.
+"""The instances that serve one pool: which of them may run a task, and which one gets it. No I/O.
 
 Invariant: a task is routed only to an instance that offers its handler, is not excluded, and has reported a slot that
 the task's class may use. An instance that lacks its app's current release, or is in maintenance, gets only what no

@@ -1,4 +1,4 @@
-"""Slow down a surge of starts whose cost is yet to come. Pure. See ../load/README.md.
+"""Slow down a surge of starts whose cost is yet to come. No I/O. See ../load/README.md.
 
 A turn costs little while its model thinks, so the event loops look idle, and the pacer starts more turns than they can
 stream. All those replies then arrive together and end late, no turn starts meanwhile, and the next wave begins.

@@ -1,4 +1,4 @@
-"""Measure whether a dispatcher's work is late, stuck or failing, and say why. Pure.
+"""Measure whether a dispatcher's work is late, stuck or failing, and say why. No I/O.
 
 Invariant: the notes on a sample never quote a user, or an error other than the reason of an `Outage`. They are shown
 to the reader role and sent with alerts, so they only name handlers, steps, exception types and hosts.

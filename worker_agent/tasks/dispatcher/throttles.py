@@ -1,4 +1,4 @@
-"""Hold back tasks that would only be throttled again. Pure.
+"""Hold back tasks that would only be throttled again. No I/O.
 
 A *flow* is the tasks with the same user, handler and class. When an attempt is throttled, its flow's *gate* closes for
 the throttle's delay. The gate then admits one task, and twice as many every `STEP_MS`, until another attempt is

@@ -1,4 +1,4 @@
-"""Load shedding: the order of the turns that wait in memory for admission, and when they are refused. Pure.
+"""Load shedding: the order of the turns that wait in memory for admission, and when they are refused. No I/O.
 
 Users take turns, and one user's turns keep their order. If not all can be admitted in time, the user who came last goes
 first: some are then served promptly, instead of all late. This is the adaptive LIFO queue with a controlled delay of

@@ -1,4 +1,4 @@
-"""Collect the model calls that a resident program makes during a turn, so that the turn can show them. Pure.
+"""Collect the model calls that a resident program makes during a turn, so that the turn can show them. No I/O.
 
 They are charged once, through the resident's own task. The turn gets a copy with the write of its checkpoint.
 """

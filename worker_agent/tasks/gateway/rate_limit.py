@@ -1,4 +1,4 @@
-"""Limit the rate of each user's requests, and of the work that they cause. Pure.
+"""Limit the rate of each user's requests, and of the work that they cause. No I/O.
 
 Admission control decides only about turns. Reads, refusals and requests that start nothing take time from the same
 event loop, so without these limits one user's flood would look like an overload, and other users' turns would be

@@ -2,9 +2,9 @@
 
 | What | Limit for a user's tokens | Beyond it |
 | --- | --- | --- |
-| Requests | A rate (pacing.py), and `OPEN_REQUESTS_MAX` at once | They wait, and are refused after `WAIT_S_MAX` |
+| Requests | A rate (rate_limit.py), and `OPEN_REQUESTS_MAX` at once | They wait, and are refused after `WAIT_S_MAX` |
 | Streams that only follow | `FOLLOWERS_MAX` | They are refused |
-| Work: bytes and JSON values in either direction, and calls to the owner | A rate (pacing.py) | It waits |
+| Work: bytes and JSON values in either direction, and calls to the owner | A rate (rate_limit.py) | It waits |
 | Requests that are being worked on | Their *room* | They wait |
 | Connections, and bodies and responses in memory | The listener's limits for an end user | They are refused |
 
@@ -29,7 +29,7 @@ from coordinator.api.v1 import task_pb2
 from coordinator.common.model.errors import Overloaded, TooBusy
 from coordinator.common.runtime.http.connection import SEND_BUFFER_BYTES
 from coordinator.common.runtime.http.listener import hold_body, hold_refusal, queued
-from worker_agent.tasks.gateway import rate_limit as pacing
+from worker_agent.tasks.gateway import rate_limit
 from worker_agent.tasks.gateway.bodies import count_values
 from worker_agent.tasks.gateway.rate_limit import WAIT_S_MAX, RequestPacer, WorkPacer
 
@@ -222,7 +222,7 @@ class UserUsage(Usage):
             await self._take(max(size_bytes, REQUEST_ROOM_BYTES), is_large=is_large)
 
     async def charge(self, size_bytes: int, value_count: int = 0) -> None:
-        await self._work(size_bytes * pacing.BYTE_WORK_S + value_count * pacing.VALUE_WORK_S)
+        await self._work(size_bytes * rate_limit.BYTE_WORK_S + value_count * rate_limit.VALUE_WORK_S)
 
     async def charge_parsing(self, size_bytes: int, value_count: int) -> None:
         await self.charge(0, value_count)
@@ -231,9 +231,9 @@ class UserUsage(Usage):
 
     async def charge_call(self, message: Message | None) -> None:
         """Count a call to the user's owner, and what that has sent. This is the router's meter."""
-        work_s = pacing.CALL_WORK_S
+        work_s = rate_limit.CALL_WORK_S
         if message is not None:
-            work_s += message.ByteSize() * pacing.BYTE_WORK_S + _count_rows(message) * pacing.ROW_WORK_S
+            work_s += message.ByteSize() * rate_limit.BYTE_WORK_S + _count_rows(message) * rate_limit.ROW_WORK_S
         await self._work(work_s)
 
     def hold_history(self, size_bytes: int) -> None:
@@ -297,9 +297,9 @@ class UserUsage(Usage):
             await asyncio.sleep(wait_s)
 
     async def _charge_response(self, data: bytes, *, copies: int, is_json: bool) -> None:
-        work_s = len(data) * pacing.BYTE_WORK_S
+        work_s = len(data) * rate_limit.BYTE_WORK_S
         if is_json:
-            work_s += count_values(data) * pacing.VALUE_WORK_S
+            work_s += count_values(data) * rate_limit.VALUE_WORK_S
         # The work has been done, so it counts even if its result is refused.
         wait_s = self._shares.work.charge(self._user, work_s, asyncio.get_running_loop().time())
         self._hold_response(copies * len(data))

@@ -1,4 +1,4 @@
-"""Store the profile of the browser that an agent uses for a user, so that the user stays signed in. Pure.
+"""Store the profile of the browser that an agent uses for a user, so that the user stays signed in. No I/O.
 
 The row is a secret under a name that no user can choose, so it is encrypted, erased and left out of exports like the
 others. worker_agent/runtime/browser/profile.py has its content.

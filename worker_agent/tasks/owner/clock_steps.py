@@ -1,4 +1,4 @@
-"""Keep tasks and schedules going when the cluster's clock jumps forward or backward (a *step*). Pure.
+"""Keep tasks and schedules going when the cluster's clock jumps forward or backward (a *step*). No I/O.
 
 Stored times are absolute, but a deadline, a time to live and a retry's delay stand for durations.
 

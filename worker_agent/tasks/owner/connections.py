@@ -1,4 +1,4 @@
-"""Store a user's OAuth connections to other services, and handle the OAuth redirect. Pure.
+"""Store a user's OAuth connections to other services, and handle the OAuth redirect. No I/O.
 
 Each connection is one ConnectionRow. It is a secret under a name that no user can choose, so it is encrypted, erased
 and left out of exports like the others. See worker_agent/connections/README.md.

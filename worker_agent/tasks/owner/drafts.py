@@ -1,4 +1,4 @@
-"""The text and reasoning that a turn has emitted since its last stored message. Pure.
+"""The text and reasoning that a turn has emitted since its last stored message. No I/O.
 
 A draft is only a view of the task's output: strings are text, and `{"reasoning": STRING}` is reasoning. So what a
 reader sees live is what the transcript keeps, and output needs no second path or second rule for retries.

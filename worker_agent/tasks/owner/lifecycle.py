@@ -1,4 +1,4 @@
-"""The lifecycle of one task record. Pure. Every change of state is checked against `TRANSITIONS`.
+"""The lifecycle of one task record. No I/O. Every change of state is checked against `TRANSITIONS`.
 
 Failures, lost attempts, pauses and the length of an outage all count from the task's last finished step or commit
 point.

@@ -1,4 +1,4 @@
-"""List the newest tasks of several owners that match some filters. Pure.
+"""List the newest tasks of several owners that match some filters. No I/O.
 
 The tasks in memory and each index of each shard are *sources*, which are merged by sequence number. So a short listing
 reads few rows, however many users there are. A listing for one user reads the indexes of that tenant instead.

@@ -1,4 +1,4 @@
-"""Take over a shard: read its queued and running tasks into memory. Pure.
+"""Take over a shard: read its queued and running tasks into memory. No I/O.
 
 The shard's key index says which tenants have such tasks or undelivered outbox messages. No other tenant is loaded.
 No task is queued before all are read, so that they start in the order in which the previous owner had them.

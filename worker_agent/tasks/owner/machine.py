@@ -1,4 +1,4 @@
-"""Assemble the owner of one shard's tasks from its parts. Pure. README.md says what each part does.
+"""Assemble the owner of one shard's tasks from its parts. No I/O. README.md says what each part does.
 
 The parts change memory and add rows to their tenant's batch (see store/tenant.py). A call that raises CoordinatorError
 has changed nothing. The caller delays its reply with `Tenant.later`, submits the batches that `end_tick` returns, and

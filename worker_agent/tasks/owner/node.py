@@ -1,4 +1,4 @@
-"""All owners of one worker, their dispatcher, and the streams of the instances. Pure.
+"""All owners of one worker, their dispatcher, and the streams of the instances. No I/O.
 
 One *tick* is any number of calls followed by `end_tick`. The caller submits the batches, starts `context.jobs`, and
 calls `end_tick` again at `wake_at_s`.

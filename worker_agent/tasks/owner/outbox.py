@@ -1,4 +1,4 @@
-"""Send *outbox messages*, the requests from one task to another. Pure. operations/inbox.py applies them.
+"""Send *outbox messages*, the requests from one task to another. No I/O. operations/inbox.py applies them.
 
 A message submits a child, sends a signal, cancels a task, asks for an outcome (`watch`) or announces one (`wake`).
 

@@ -1,4 +1,4 @@
-"""List and restart residents, and run commands on their files. Pure. A resident is listed from its first start on."""
+"""List and restart residents, and run commands on their files. No I/O. A resident is listed from its first start on."""
 
 from __future__ import annotations
 

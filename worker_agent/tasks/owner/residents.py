@@ -1,4 +1,4 @@
-"""The leases of a user's resident programs, and the routing of their turns. Pure.
+"""The leases of a user's resident programs, and the routing of their turns. No I/O.
 
 A resident has at most one unfinished task, which only the owner creates: when a turn needs the program, or when its
 timer fires. The running attempt of that task is the lease, so it is stored, renewed, adopted by a new owner and lost

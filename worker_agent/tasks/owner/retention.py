@@ -1,4 +1,4 @@
-"""Delete finished tasks: after their time to live, or earlier while their shard is over its budget. Pure.
+"""Delete finished tasks: after their time to live, or earlier while their shard is over its budget. No I/O.
 
 A task that is due for deletion is kept longer if it is still needed: its caller can run again, a child has not ended,
 or a message that it has taken still shows its result. Some of those have other owners, so `Jobs.sweep` fetches their

@@ -33,7 +33,7 @@ from coordinator.common.model.keys import SCHEDULE_PREFIX, SCHEDULE_STATUS_PREFI
 from coordinator.fleet.tasks.model import RECURRING_PRIORITY, declared_priority
 from worker_agent.cluster.state.walks import WalkThrottle
 from worker_agent.cluster.storage.key_index import IndexedKey
-from worker_agent.tasks.owner import validation as admission
+from worker_agent.tasks.owner import validation
 from worker_agent.tasks.owner.driver import Driver
 from worker_agent.tasks.owner.loops import find_loop
 from worker_agent.tasks.owner.machine import Owner
@@ -102,9 +102,9 @@ class Scheduler:
                 await self._take_steps(owner, tenant, rows)
                 return
         # This wait is outside the limit of visits, so that one-time schedules and edits pass it.
-        # With a lane for each task and class, a heartbeat does not wait for everybody's greeting either.
+        # With a group for each task and class, a heartbeat does not wait for everybody's greeting either.
         assert rows.definition is not None
-        await self._pacer.wait(lane=(rows.definition.task, rows.definition.priority))
+        await self._pacer.wait(group=(rows.definition.task, rows.definition.priority))
         async with self._visits:
             rows = self._driver.apply(owner.schedules.read_rows, tenant, name)  # It may have been paused or deleted.
             await self._take_steps(owner, tenant, rows)
@@ -187,7 +187,7 @@ class Scheduler:
             self._driver.apply(owner.schedules.end_visit, tenant, rows)
             return
 
-        reason = admission.describe_refusal(refusal)
+        reason = validation.describe_refusal(refusal)
         is_final = isinstance(refusal, InvalidRequest | Forbidden) and not isinstance(refusal, UserSuspended)
         is_replaced = run.id != refused.id  # The new definition has not been checked.
         if not is_final or is_replaced or not self._driver.apply(_has_room, owner, tenant):
@@ -209,7 +209,7 @@ class Scheduler:
 def _has_room(owner: Owner, tenant: Tenant) -> bool:
     """Return whether a user has space for another dead letter."""
     try:
-        owner.tenants.check_bytes(tenant, admission.AWAITED_SIGNAL_SHARES)
+        owner.tenants.check_bytes(tenant, validation.AWAITED_SIGNAL_SHARES)
     except QueueFull:
         return False
     return True
@@ -261,7 +261,7 @@ def _start_run(owner: Owner, rows: Rows, run: TaskSubmission) -> None:
     # A schedule that a stateless instance has written has no more rights than that instance.
     if rows.definition and rows.definition.instance_pool:
         context = owner.context
-        admission.check_instance(
+        validation.check_instance(
             run.name, pool=rows.definition.instance_pool, catalog=context.catalog, settings=context.settings
         )
     owner.accept(run)

@@ -1,4 +1,4 @@
-"""Store schedules and their timers. Pure. scheduler.py evaluates them.
+"""Store schedules and their timers. No I/O. scheduler.py evaluates them.
 
 A schedule has two rows: its definition, which a turn replaces without reading it, and its status. Whoever writes one
 also adds a timer row, and so does the end of a run. The owner then *visits* the schedule. A visit ends with one write,

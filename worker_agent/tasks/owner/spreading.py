@@ -18,20 +18,20 @@ BURST_S = 0.2
 class Pacer:
     """A rate limiter for `per_s` callers per second.
 
-    Callers with the same `lane` key pass in FIFO order, and different keys are served round-robin.
+    Callers with the same `group` pass in FIFO order, and different groups are served round-robin.
     """
 
     def __init__(self, per_s: float) -> None:
         self._interval_s = 1 / per_s
         self._last_s = -math.inf
         """The event-loop time at which the most recently scheduled caller may proceed."""
-        self._lanes = defaultdict[Hashable, asyncio.Lock](asyncio.Lock)
+        self._groups = defaultdict[Hashable, asyncio.Lock](asyncio.Lock)
 
-    async def wait(self, lane: Hashable) -> None:
-        """Wait until the rate limit lets the caller proceed, after all earlier callers with the same `lane` key."""
-        # Only the first caller of each lane is given a time. So a long lane delays another by one interval at most,
+    async def wait(self, group: Hashable) -> None:
+        """Wait until the rate limit lets the caller proceed, after all earlier callers with the same `group`."""
+        # Only the first caller of each group is given a time. So a long group delays another by one interval at most,
         # and the callers behind it cost nothing if they are cancelled.
-        async with self._lanes[lane]:
+        async with self._groups[group]:
             now_s = asyncio.get_running_loop().time()
             self._last_s = max(self._last_s + self._interval_s, now_s - BURST_S)
             if self._last_s > now_s:

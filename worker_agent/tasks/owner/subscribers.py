@@ -1,4 +1,4 @@
-"""The subscribers of tasks and threads, and how they learn of a change. Pure.
+"""The subscribers of tasks and threads, and how they learn of a change. No I/O.
 
 A subscriber is only told that something may have changed, and then pulls what is new. So a slow one costs no memory,
 and a needless notification does no harm.

@@ -1,4 +1,4 @@
-"""The counters of one user, instance or cluster. Pure.
+"""The counters of one user, instance or cluster. No I/O.
 
 Every limit is checked the same way: charged + held + requested <= limit. For a rate, the charged amount drains at that
 rate and the limit is the burst. Held amounts do not drain, so a reservation can be used late without an overshoot.

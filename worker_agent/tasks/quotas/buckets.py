@@ -1,4 +1,4 @@
-"""One user's leaky buckets. Pure.
+"""One user's leaky buckets. No I/O.
 
 Use is known only afterwards, so nothing is refused. It is added to a backlog, which drains at the user's rate. While
 the backlog exceeds the burst size, the work that added to it must wait.

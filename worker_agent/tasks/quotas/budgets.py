@@ -1,4 +1,4 @@
-"""Measure the daily and monthly budgets that users share, for the alerts that name them. Pure.
+"""Measure the daily and monthly budgets that users share, for the alerts that name them. No I/O.
 
 A user's own budget is left out: it stops nobody else, and notes must not name users.
 """

@@ -1,4 +1,4 @@
-"""An operator's correction of wrong charges: `clusterctl quota reset`. Pure.
+"""An operator's correction of wrong charges: `clusterctl quota reset`. No I/O.
 
 A reset states the whole balance of an account, so that no forgotten counter keeps refusing, and so that it can be
 repeated. The cluster's balance includes every user's, so it moves with a user's. An instance's balance includes the

@@ -1,4 +1,4 @@
-"""The usage history: sums of paid calls by UTC day. Pure.
+"""The usage history: sums of paid calls by UTC day. No I/O.
 
 Its rows are committed with the settlement that changes them, so a call is counted exactly once. Each call is added to
 three rows, so that the common questions read few of them:

@@ -1,4 +1,4 @@
-"""The decisions of the quota ledger. Pure.
+"""The decisions of the quota ledger. No I/O.
 
 Invariants:
 - An operation changes all of its accounts or none of them.

@@ -1,4 +1,4 @@
-"""The users who have used the most of a resource today. Pure.
+"""The users who have used the most of a resource today. No I/O.
 
 A user's score only grows, so keeping the largest scores is exact, and needs no scan of the accounts. An operator's
 reset is the exception: the place that it frees stays empty until another user qualifies.

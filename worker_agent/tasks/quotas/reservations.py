@@ -1,4 +1,4 @@
-"""The ledger's open reservations, and their rows. Pure."""
+"""The ledger's open reservations, and their rows. No I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Check a stateless instance's frames against its certificate's constraints, and bound their values. Pure.
+"""Check a stateless instance's frames against its certificate's constraints, and bound their values. No I/O.
 
 Whatever an instance sends may end up in a row, a listing or a heartbeat that other users depend on, so its size is
 limited. Its rate is not: an instance can keep a shard worker busy until it is revoked.

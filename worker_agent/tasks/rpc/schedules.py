@@ -30,7 +30,7 @@ from worker_agent.cluster.state.generation import being_erased
 from worker_agent.cluster.state.walks import WalkThrottle
 from worker_agent.cluster.state.writes import check_user
 from worker_agent.cluster.storage.key_index import IndexedKey
-from worker_agent.tasks.owner import validation as admission
+from worker_agent.tasks.owner import validation
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.loops import follow_job
 from worker_agent.tasks.owner.machine import Owner
@@ -175,7 +175,7 @@ class ScheduleService(schedule_pb2_grpc.ScheduleServiceServicer):
     async def _accepts(self, catalog: Catalog, run: TaskSubmission) -> bool:
         """Return whether a run is valid for a catalog. Raises Overloaded if its arguments cannot be checked now."""
         try:
-            admission.admit(run, catalog=catalog, settings=self._owners.node.context.settings, now_ms=0)
+            validation.admit(run, catalog=catalog, settings=self._owners.node.context.settings, now_ms=0)
             (refusal,) = await self._arguments.screen([run], catalog, may_defer=False)
             if refusal:
                 raise error_of_detail(refusal.error)

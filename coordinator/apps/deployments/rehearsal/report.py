@@ -1,4 +1,4 @@
-"""Count a rehearsal's verdicts, and decide whether they refuse a deployment. Pure.
+"""Count a rehearsal's verdicts, and decide whether they refuse a deployment. No I/O.
 
 The invariant: a deployment is refused only if it would stop a task, or if the rehearsal could not finish finding that
 out. It stops a task by removing its handler, or by causing a pause. For a pause, the task must not be paused already,

@@ -85,7 +85,7 @@ class HttpConnection(asyncio.Protocol):
         self.is_authenticated = False
         """Whether the latest request has authenticated."""
         self.is_prompt = False
-        """Whether small input skips the budget: after a request that has authenticated, or on the listener's credit."""
+        """Whether small input skips the budget: after a request that has authenticated, or by an exemption."""
         self._socket = connection
         self._budget = budget
         self._tiny_chunks_turn = tiny_chunks_turn

@@ -52,8 +52,8 @@ LINGERING_MAX = 16
 LAST_REQUEST_S = 1.0
 """How long a closing or full port waits for one more request on a connection. It may already be on its way."""
 CLOSE_POLL_S = 0.01
-CREDIT_EARNED = 2
-CREDIT_MAX = 128
+EXEMPTIONS_EARNED = 2
+EXEMPTIONS_MAX = 128
 """Each connection that authenticates lets this many new ones pass the rate limits on anonymous floods. Those have no
 priorities, so a phone call would otherwise wait behind a crowd of users who are about to be refused."""
 
@@ -125,7 +125,7 @@ class HttpListener:
         self._tls = tls
         self._budget = LoopBudget(PAUSE_S)
         self._tiny_chunks_turn = asyncio.Lock()
-        self._credit = 0
+        self._exemptions = 0
         self._runner: web.AppRunner | None = None
         self._is_closing = False
         self._sockets: list[socket.socket] = []
@@ -185,7 +185,7 @@ class HttpListener:
                     self._accept,
                     self._limits.accepts_per_s,
                     is_lossless=True,
-                    has_credit=lambda: self._credit > 0,
+                    has_exemptions=lambda: self._exemptions > 0,
                 )
             )
         return join_address(host, self._sockets[0].getsockname()[1])
@@ -238,8 +238,8 @@ class HttpListener:
             tiny_chunks_turn=self._tiny_chunks_turn,
             on_close=self._forget,
         )
-        if self._credit:
-            self._credit -= 1
+        if self._exemptions:
+            self._exemptions -= 1
             connection.is_prompt = True
         self._connections[connection.http] = connection
         self._anonymous[connection] = None
@@ -332,10 +332,10 @@ class HttpListener:
         load = self._loads.get(caller) or _Load(is_end_user)
         has_too_many = is_end_user and load.requests >= USER_REQUESTS_MAX
         has_too_much = request.body_exists and load.body_bytes >= CALLER_BODY_BYTES_MAX
-        if has_too_many or has_too_much:  # It earns no credit, or one caller could open connections without pause.
+        if has_too_many or has_too_much:  # It earns no exemption, or one caller could open connections without pause.
             raise self._refusal(connection, load.describe(caller))
         if not connection.caller:
-            self._credit = min(self._credit + CREDIT_EARNED, CREDIT_MAX)
+            self._exemptions = min(self._exemptions + EXEMPTIONS_EARNED, EXEMPTIONS_MAX)
         # Nothing takes a place back from a caller, so each must leave as many as it has: one alone gets half.
         admitted_count = len(self._body_bytes)
         places_left = self._kept_max - (admitted_count - len(self._queued))

@@ -12,8 +12,8 @@ from coordinator.core.raft.protocol.engine import Links, now_s
 from coordinator.core.raft.transport.frames import Message
 
 STAMPED = frozenset({"append_entries", "next_node_idx", "request_vote", "response_vote", "pre_vote", "pre_vote_answer"})
-RELAY_ALL = frozenset({"pre_vote", "pre_vote_answer"})
-"""Message types that always relay all known clocks, because a candidate needs them before it campaigns."""
+GOSSIP_ALL = frozenset({"pre_vote", "pre_vote_answer"})
+"""Message types that always gossip all known clocks, because a candidate needs them before it campaigns."""
 
 
 class ClockedLinks:
@@ -37,8 +37,8 @@ class ClockedLinks:
     def send(self, node: Node, message: Message) -> bool:
         """Send a message, attaching a clock reading if its type carries one."""
         if message["type"] in STAMPED:
-            relay_all = message["type"] in RELAY_ALL
-            message["clock"] = self.clocks.stamp(str(node.id), now_s(), relay_all=relay_all)
+            gossip_all = message["type"] in GOSSIP_ALL
+            message["clock"] = self.clocks.stamp(str(node.id), now_s(), gossip_all=gossip_all)
         return self._links.send(node, message)
 
     def setOnMessageReceivedCallback(self, callback: Callable[[Node, Message], object]) -> None:

@@ -3,7 +3,7 @@
 Measurement. A `ClockReading` carries the sender's wall clock and echoes the receiver's latest timestamp, along with how
 long the sender held it. That bounds the time of the reading to one round trip on the receiver's monotonic clock,
 however the delay was distributed. The interval is stored as the peer's wall clock minus the local monotonic clock, so a
-local clock jump shows immediately and a peer's shows with its next message. Masters also relay their readings, so
+local clock jump shows immediately and a peer's shows with its next message. Masters also gossip their readings, so
 followers learn each other's clocks without exchanging messages.
 
 Evaluation. The reference is the median of the known clocks, including the local one; with an even count it is the
@@ -29,8 +29,8 @@ from coordinator.common.model.clock import CLOCK_OFFSET_MAX_S, CLOCK_OFFSET_WARN
 SAMPLE_TTL_S = 10.0
 """Seconds for which a measurement of a peer's clock is valid. Three election timeouts apply if that is longer."""
 PREFER_DIRECT_S = 1.0
-"""Seconds by which a clock measurement relayed by another master must be newer than a direct one to replace it."""
-RELAY_S = 0.25
+"""Seconds by which a clock measurement gossiped by another master must be newer than a direct one to replace it."""
+GOSSIP_S = 0.25
 """Seconds between the messages to a peer that also carry this master's measurements of the other peers' clocks."""
 DRIFT = 0.001
 """Maximum drift between two clocks, in seconds per second. NTP slews at half this rate."""
@@ -143,7 +143,7 @@ class Clocks:
         self._sample_ttl_s = max(SAMPLE_TTL_S, 3 * settings.election_timeout_s_max)
         self._samples: dict[str, _Sample] = {}
         self._stamps: dict[str, _Stamp] = {}
-        self._relayed_s: dict[str, float] = {}
+        self._gossiped_s: dict[str, float] = {}
         self._logged_status = ClockStatus()
 
     # Exchanging readings
@@ -157,7 +157,7 @@ class Clocks:
                 return
         self._samples[peer_id] = _Sample(interval, at_s, is_direct)
 
-    def stamp(self, peer_id: str, now_s: float, *, relay_all: bool) -> peer_pb2.ClockReading:
+    def stamp(self, peer_id: str, now_s: float, *, gossip_all: bool) -> peer_pb2.ClockReading:
         """Build a clock reading for a peer. The caller must send it immediately."""
         wall_ms = self._wall_ms()
         reading = peer_pb2.ClockReading(wall_unix_ms=wall_ms, sent_at_us=_us(now_s))
@@ -165,8 +165,8 @@ class Clocks:
         if echo is not None:
             reading.echo_us = echo.sent_us
             reading.held_us = max(0, _us(now_s - echo.received_s))
-        if relay_all or now_s - self._relayed_s.get(peer_id, -RELAY_S) >= RELAY_S:
-            self._relayed_s[peer_id] = now_s
+        if gossip_all or now_s - self._gossiped_s.get(peer_id, -GOSSIP_S) >= GOSSIP_S:
+            self._gossiped_s[peer_id] = now_s
             wall_offset_s = wall_ms / 1_000 - now_s
             for id, known in self._samples.items():
                 if id != peer_id and now_s - known.at_s < self._sample_ttl_s:
@@ -191,10 +191,10 @@ class Clocks:
         for other in reading.others:
             if other.id in self.peer_ids and other.id != peer_id:
                 offset_s, uncertainty_s = other.offset_us / 1e6, other.uncertainty_us / 1e6
-                relayed = Interval(
+                gossiped = Interval(
                     interval.low_s + offset_s - uncertainty_s, interval.high_s + offset_s + uncertainty_s
                 )
-                self.observe(other.id, relayed, now_s - other.age_us / 1e6, is_direct=False)
+                self.observe(other.id, gossiped, now_s - other.age_us / 1e6, is_direct=False)
 
     def connected(self, peer_id: str) -> None:
         """Forget a reconnected peer's timestamp, because a reboot resets its monotonic clock."""
@@ -262,5 +262,5 @@ ADVICE = "check time synchronization on that host (chronyc tracking, timedatectl
 
 
 def _us(seconds: float) -> int:
-    """Convert to microseconds, clamped so that an absurd value from a peer still fits when relayed."""
+    """Convert to microseconds, clamped so that an absurd value from a peer still fits when gossiped."""
     return max(-US_MAX, min(US_MAX, round(seconds * 1e6)))

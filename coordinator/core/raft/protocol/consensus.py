@@ -82,7 +82,7 @@ class Consensus:
         self,
         *,
         transport: Links,
-        journal: RaftLog,
+        raft_log: RaftLog,
         snapshots: SnapshotStore,
         apply: Apply,
         settings: RaftSettings,
@@ -93,7 +93,7 @@ class Consensus:
     ) -> None:
         self._transport = ClockedLinks(transport, Clocks(transport.nodes, settings, wall_ms))
         self._protections = protections or Protections()
-        self._journal = journal
+        self._raft_log = raft_log
         self._snapshots = snapshots
         self._apply = apply
         self._settings = settings
@@ -120,9 +120,9 @@ class Consensus:
         """`sent_at_us` of the latest append or snapshot chunk accepted from a leader."""
         links = TransferLinks(self._transport, lambda: self.elections.is_transfer)
         self._engine = SyncEngine(self, transport.self_id, others, settings, links, rng.getrandbits(62))
-        self.voters = Voters(transport.self_id, membership, journal, transport.disk_of)
+        self.voters = Voters(transport.self_id, membership, raft_log, transport.disk_of)
         self.elections = Elections(self._engine, others, settings, self._protections, self.voters, self._transport)
-        self.replication = Replication(self._engine, journal, snapshots, self._transport)
+        self.replication = Replication(self._engine, raft_log, snapshots, self._transport)
         self._batcher = ProposalBatcher()
         self._load_storage()
         self.voters.applied(self.state, self.applied_index)
@@ -146,25 +146,25 @@ class Consensus:
         self.elections.set_members(own in voters, listed)
 
     def _load_storage(self) -> None:
-        """Load the persisted state, and replace PySyncObj's journal and serializer with ours."""
-        engine, journal, snapshots = self._engine, self._journal, self._snapshots
-        snapshot = snapshots.load(journal.holds)
-        journal.needed_from = lambda: snapshots.needed_from
+        """Load the persisted state, and replace PySyncObj's log and serializer with ours."""
+        engine, raft_log, snapshots = self._engine, self._raft_log, self._snapshots
+        snapshot = snapshots.load(raft_log.holds)
+        raft_log.needed_from = lambda: snapshots.needed_from
         if snapshot is not None:
             self._align(snapshot)
             self.state = snapshot.state
-        elif len(journal) == 0:
-            journal.add(NO_OP, 1, 0)
-        elif journal[0][1] != 1:
+        elif len(raft_log) == 0:
+            raft_log.add(NO_OP, 1, 0)
+        elif raft_log[0][1] != 1:
             raise CorruptData(
-                f"{journal.start_location}: the log begins at entry {journal[0][1]}, but no snapshot covers the "
+                f"{raft_log.start_location}: the log begins at entry {raft_log[0][1]}, but no snapshot covers the "
                 "earlier entries",
                 ADVICE,
             )
-        last_term = journal[-1][2]
+        last_term = raft_log[-1][2]
         # A term is persisted before any of its entries, so a lower stored term means that the vote is stale.
-        voted_for = journal.getVotedForNodeId() if journal.getCurrentTerm() >= last_term else None
-        engine.install_storage(journal, snapshots, max(journal.getCurrentTerm(), last_term), voted_for)
+        voted_for = raft_log.getVotedForNodeId() if raft_log.getCurrentTerm() >= last_term else None
+        engine.install_storage(raft_log, snapshots, max(raft_log.getCurrentTerm(), last_term), voted_for)
         engine.set_applied(snapshot.index if snapshot is not None else 1, has_snapshot=snapshot is not None)
         snapshots.current_state = lambda: self.state
         # A leader has every committed entry and never needs another master's snapshot.
@@ -236,7 +236,7 @@ class Consensus:
         is_alone = not self._others and self.is_raft_leader and self.commit_index < self._last_index
         return (
             bool(self._pending_responses)
-            or self._journal.is_dirty
+            or self._raft_log.is_dirty
             or is_alone
             or self.applied_index < self.commit_index
         )
@@ -263,7 +263,7 @@ class Consensus:
 
     @property
     def _last_index(self) -> int:
-        return int(self._journal[-1][1])
+        return int(self._raft_log[-1][1])
 
     def stats(self, traffic: Traffic, queued_bytes: dict[str, int], proposals: int) -> RaftStats:
         """Combine the consensus counters with the given transport and proposal counters."""
@@ -277,7 +277,7 @@ class Consensus:
             has_lease=self.has_lease,
             elections=self._engine.elections,
             pre_votes=self.elections.pre_votes,
-            syncs=self._journal.syncs,
+            syncs=self._raft_log.syncs,
             traffic=traffic,
             proposals=proposals,
             queued_bytes=queued_bytes,
@@ -309,9 +309,9 @@ class Consensus:
             self._has_caught_up |= 0 < self._leader_commit_index <= self.applied_index
 
     def _make_durable(self) -> None:
-        """Sync the journal, then send the responses that waited for it (rule 7)."""
-        if self._journal.is_dirty and self._protections.sync_before_response:
-            self._journal.sync()
+        """Sync the log, then send the responses that waited for it (rule 7)."""
+        if self._raft_log.is_dirty and self._protections.sync_before_response:
+            self._raft_log.sync()
         pending, self._pending_responses = self._pending_responses, []
         for node, message in pending:
             self._transport.send(node, message)
@@ -345,7 +345,7 @@ class Consensus:
         """Close the files and ignore any messages that still arrive."""
         self._transport.setOnMessageReceivedCallback(lambda node, message: None)
         self._snapshots.close()
-        self._journal.close()
+        self._raft_log.close()
 
     # Incoming messages
 
@@ -410,7 +410,7 @@ class Consensus:
             self._engine.set_next_index(node, max(before, self._engine.next_index(node)))
 
     def _adjust_append(self, node: Node, message: Message) -> None:
-        adjust_append(message, self._journal, self.commit_index, str(node.id))
+        adjust_append(message, self._raft_log, self.commit_index, str(node.id))
 
     def _is_current_response(self, message: Message) -> bool:
         """Return whether a response belongs to this leader's term (rule 5). Raises ProtocolViolation if invalid."""
@@ -527,7 +527,7 @@ class Consensus:
         self._pending_responses.append((node, response))
 
     def _align(self, snapshot: Snapshot) -> None:
-        if not self._journal.align(snapshot.before, snapshot.last):
+        if not self._raft_log.align(snapshot.before, snapshot.last):
             self._snapshots.drop_previous()
 
     def _install_received(self) -> None:

@@ -225,11 +225,11 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
 
     # Accessors
 
-    def install_storage(self, journal: RaftLog, snapshots: Any, term: int, voted_for: str | None) -> None:
-        """Replace PySyncObj's journal, serializer and poller, and restore the term and vote."""
+    def install_storage(self, raft_log: RaftLog, snapshots: Any, term: int, voted_for: str | None) -> None:
+        """Replace PySyncObj's log, serializer and poller, and restore the term and vote."""
         self._poller = _NoPoller()
         self._SyncObj__serializer = snapshots
-        self._SyncObj__raftLog = journal
+        self._SyncObj__raftLog = raft_log
         self._SyncObj__raftCurrentTerm = term
         self._SyncObj__votedForNodeId = voted_for
 

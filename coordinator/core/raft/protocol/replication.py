@@ -35,9 +35,9 @@ This is long enough for a sequential writer to send its next command.
 class Replication:
     """The leader's replication progress for each follower."""
 
-    def __init__(self, engine: SyncEngine, journal: RaftLog, snapshots: SnapshotStore, transport: Links) -> None:
+    def __init__(self, engine: SyncEngine, raft_log: RaftLog, snapshots: SnapshotStore, transport: Links) -> None:
         self._engine = engine
-        self._journal = journal
+        self._raft_log = raft_log
         self._snapshots = snapshots
         self._transport = transport
         self.receivers: list[Node] = []
@@ -105,7 +105,7 @@ class Replication:
         """Send missing entries and commit index updates. A heartbeat goes to every connected follower."""
         if is_heartbeat:
             self._engine.heartbeat_after(HEARTBEAT_INTERVAL_S)
-        last_index, commit_index = int(self._journal[-1][1]), self._engine.raftCommitIndex
+        last_index, commit_index = int(self._raft_log[-1][1]), self._engine.raftCommitIndex
         if commit_index != self._commit_index:
             self._commit_index, self._committed_s = commit_index, now_s()
         # The highest commit index that justifies a separate message.
@@ -122,7 +122,7 @@ class Replication:
             has_room = self._in_flight.get(node, 0) < APPENDS_IN_FLIGHT_MAX
             if not is_heartbeat and not (is_behind and has_room):
                 continue
-            if next_index <= self._journal[0][1]:
+            if next_index <= self._raft_log[0][1]:
                 self._send_snapshot(node, is_heartbeat=is_heartbeat)
             else:
                 self._send_append(node, next_index)
@@ -142,7 +142,7 @@ class Replication:
         self._engine.set_next_index(node, next_index + len(entries))
         self._commit_sent[node] = self._engine.raftCommitIndex
         self._in_flight[node] = self._in_flight.get(node, 0) + 1
-        before = {"prevLogIdx": next_index - 1, "prevLogTerm": self._journal.term_at(next_index - 1)}
+        before = {"prevLogIdx": next_index - 1, "prevLogTerm": self._raft_log.term_at(next_index - 1)}
         self._transport.send(node, self._header() | before | {"entries": entries})
 
     def _send_snapshot(self, node: Node, *, is_heartbeat: bool) -> None:
@@ -156,5 +156,5 @@ class Replication:
             if not self._transport.send(node, header | {"serialized": chunk}) or chunk is None:
                 return
             if chunk[2]:
-                self._engine.set_next_index(node, self._journal[1][1] + 1)
+                self._engine.set_next_index(node, self._raft_log[1][1] + 1)
                 return

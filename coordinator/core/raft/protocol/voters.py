@@ -80,18 +80,18 @@ class Voters:
     `disk_of(id)` returns the disk id from a peer's handshake.
     """
 
-    def __init__(self, self_id: str, membership: VoterStatus, journal: RaftLog, disk_of: Callable[[str], str]) -> None:
+    def __init__(self, self_id: str, membership: VoterStatus, raft_log: RaftLog, disk_of: Callable[[str], str]) -> None:
         self.is_voter = membership.is_voter
         """Whether the local disk was promoted, by bootstrap or by admission."""
         self._self_id = self_id
         self._membership = membership
-        self._journal = journal
+        self._raft_log = raft_log
         self._disk_of = disk_of
         self._state = State()
         self._applied_index = 0
         self._pending: list[_Change] = []
         self._scanned_index = 0
-        self._scanned_truncations = journal.truncations
+        self._scanned_truncations = raft_log.truncations
 
     def applied(self, state: State, index: int) -> None:
         """Record the state after applying the log up to `index`."""
@@ -174,16 +174,16 @@ class Voters:
 
     def _scan(self) -> None:
         """Scan new log entries for changes. After a truncation, rescan all unapplied entries."""
-        journal = self._journal
-        if self._scanned_truncations != journal.truncations:
-            self._scanned_truncations, self._scanned_index = journal.truncations, 0
+        raft_log = self._raft_log
+        if self._scanned_truncations != raft_log.truncations:
+            self._scanned_truncations, self._scanned_index = raft_log.truncations, 0
             self._pending.clear()
         if self._pending and self._pending[0].index <= self._applied_index:
             self._pending = [pending for pending in self._pending if pending.index > self._applied_index]
-        first = max(self._scanned_index, self._applied_index, journal[0][1] - 1) + 1
-        self._scanned_index = journal[-1][1]
+        first = max(self._scanned_index, self._applied_index, raft_log[0][1] - 1) + 1
+        self._scanned_index = raft_log[-1][1]
         if first > self._scanned_index:
             return
-        for command, index, _ in journal[first - journal[0][1] :]:
+        for command, index, _ in raft_log[first - raft_log[0][1] :]:
             if (change := self._change(command, index)) is not None:
                 self._pending.append(change)

@@ -1,1 +1,1 @@
-"""Durable Raft state: the log, term and vote, snapshots and disk identity. Start with journal.py."""
+"""Durable Raft state: the log, term and vote, snapshots and disk identity. Start with log.py."""

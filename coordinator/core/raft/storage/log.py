@@ -70,7 +70,7 @@ log = logging.getLogger(__name__)
 
 
 class RaftLog(JournalInterface):  # type: ignore[misc]
-    """PySyncObj's journal interface, backed by a directory. The constructor recovers any existing log.
+    """PySyncObj's log interface, backed by a directory. The constructor recovers any existing log.
 
     Invariant: `self[i]` has index `self[0][1] + i`, and the segments hold at least these entries.
     Raises CorruptData if the files are corrupt, and OSError if the disk fails.

@@ -34,23 +34,23 @@ def recover_state(directory: Path) -> RecoveredState:
     """Recover the state in a master's data directory. Pass a copy, because opening it modifies files. Raises
     CorruptData or OSError."""
     owner = owner_of(directory)
-    journal = RaftLog(directory, owner)
+    raft_log = RaftLog(directory, owner)
     try:
         with ThreadPoolExecutor(1) as executor:
-            snapshot = SnapshotStore(directory, executor).load(journal.holds)
+            snapshot = SnapshotStore(directory, executor).load(raft_log.holds)
         state, applied_index = State(), 0
         if snapshot is not None:
-            journal.align(snapshot.before, snapshot.last)
+            raft_log.align(snapshot.before, snapshot.last)
             state, applied_index = snapshot.state, snapshot.index
-        elif len(journal) and journal[0][1] != 1:
+        elif len(raft_log) and raft_log[0][1] != 1:
             raise CorruptData(
-                f"{directory}: the log begins at entry {journal[0][1]}, and there is no snapshot before it"
+                f"{directory}: the log begins at entry {raft_log[0][1]}, and there is no snapshot before it"
             )
-        for entry, index, _ in list(journal):
+        for entry, index, _ in list(raft_log):
             if index > applied_index and entry != NO_OP:
                 state = apply_bytes(state, payload_of(entry), index, time_of(entry)).state
-        term = journal[-1][2] if len(journal) else 0
+        term = raft_log[-1][2] if len(raft_log) else 0
     finally:
-        journal.close()
+        raft_log.close()
     cluster_name, _, master_id = owner.rpartition("/")
     return RecoveredState(cluster_name, master_id, state, term)

@@ -4,7 +4,7 @@ The snapshot ends with two no-op entries, and the new cluster's log continues fr
 snapshot, so any of them can be elected.
 
 The write order is format, identity, term, snapshot. After an interrupted restore, the master finds a term without a log
-and refuses to start (journal.py). A second restore also fails, because the directory is not empty.
+and refuses to start (log.py). A second restore also fails, because the directory is not empty.
 """
 
 from __future__ import annotations
@@ -55,10 +55,10 @@ def restore_data_directory(directory: Path, owner: str, masters: Iterable[str], 
     identity.set_cluster_id(state.cluster_id)
     identity.set_masters(masters)
     identity.become_voter()
-    journal = RaftLog(directory, owner)
+    raft_log = RaftLog(directory, owner)
     try:
-        journal.setCurrentTerm(term, None)
+        raft_log.setCurrentTerm(term, None)
     finally:
-        journal.close()
+        raft_log.close()
     before, last = (NO_OP, state.index, term), (NO_OP, state.index + 1, term)
     write_durably(directory / SNAPSHOT_NAME, encode_file(Snapshot(before, last, state)))

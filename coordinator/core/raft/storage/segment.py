@@ -1,4 +1,4 @@
-"""The log segment file format. See journal.py for the durability rules.
+"""The log segment file format. See log.py for the durability rules.
 
 Segment: "FCJRNL" | version u16 | first index u64, then records: crc32 u32 | length u32 | index u64 |
 term u64 | command, where the checksum covers all that follows it. All numbers are big-endian.

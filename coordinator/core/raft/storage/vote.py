@@ -1,6 +1,6 @@
 """The vote file: the current term and vote, with a checksum.
 
-Both are durable before any message reveals them. The file also stores `log_end`, the log's high-water mark (journal.py,
+Both are durable before any message reveals them. The file also stores `log_end`, the log's high-water mark (log.py,
 rule 6). It is replaced atomically, so an unreadable file means corruption and never a torn write.
 """
 

@@ -35,7 +35,7 @@ class TrackedAttempt:
     """When this leader learned that the attempt has started, or that its worker is down and can no longer start it."""
     was_worker_down: bool = False
     """True if the worker has been down and has not listed the attempt since. The attempt is then not dispatched again:
-    the worker may have lost its journal with its disk, and would start it twice."""
+    the worker may have lost its launch log with its disk, and would start it twice."""
     stop_sent_at: Monotonic | None = None
     """When a stop was last sent in the worker's current session, or None."""
     report: Report | None = None

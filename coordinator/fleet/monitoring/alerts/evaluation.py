@@ -1,4 +1,4 @@
-"""Decide alert states and notifications. Pure, with no memory besides the replicated state.
+"""Decide alert states and notifications. No I/O, with no memory besides the replicated state.
 
 An alert is pending while its condition holds, fires after the rule's duration, and ends when the condition is false.
 Missing data never ends a firing alert: a source that has fallen silent may have died of the very condition. It ends

@@ -69,7 +69,7 @@ class Marks:
 
 
 class OutageDetector:
-    """Finds the outages that the replicated state does not show, for one leadership term. Pure."""
+    """Finds the outages that the replicated state does not show, for one leadership term. No I/O."""
 
     def __init__(self, silence_s_max: float) -> None:
         self._silence_s_max = silence_s_max

@@ -55,8 +55,8 @@ class Candidate:
     """Whether the instance was not chosen in the last STALE_ROUNDS picks per instance, and so is due a trial task."""
     last_pick: int = 0
     """Sequence number of its latest task. Ties go to the instance that has waited longest."""
-    credit: float = 0.0
-    """The instance's accumulated share of tasks minus those it got. The highest credit has the next turn."""
+    deficit: float = 0.0
+    """The instance's accumulated share of tasks minus those it got. The highest deficit has the next turn."""
 
     @property
     def capacity(self) -> float:
@@ -102,16 +102,16 @@ def weighted_round_robin(candidates: Sequence[Candidate], request: RouteRequest,
 
 
 def _take_turn(weights: dict[Candidate, float]) -> Candidate:
-    """Choose by smooth weighted round robin, and update the credits.
+    """Choose by smooth weighted round robin, and update the deficits.
 
-    A turn hands out one credit and takes one back. So the weights may change between turns, and an instance that is
+    The deficits keep their sum. So the weights may change between turns, and an instance that is
     left out saves up nothing.
     """
     total = sum(weights.values())
     for each, weight in weights.items():
-        each.credit += weight / total
-    chosen = max(weights, key=lambda each: each.credit)
-    chosen.credit -= 1
+        each.deficit += weight / total
+    chosen = max(weights, key=lambda each: each.deficit)
+    chosen.deficit -= 1
     return chosen
 
 

@@ -109,12 +109,12 @@ class PoolBalancer:
         instance.status.CopyFrom(status)
 
     def _add(self, instance_id: str) -> None:
-        # Instances that leave take their credit along, so the level of the others drifts away from zero.
-        credits = [each.credit for each in self._instances.values()]
-        level = fmean(credits) if credits else 0.0
+        # Instances that leave take their deficit along, so the level of the others drifts away from zero.
+        deficits = [each.deficit for each in self._instances.values()]
+        level = fmean(deficits) if deficits else 0.0
         # Without a random place in the order, all dispatchers would send their next task to the same instance.
-        credit = level + self._rng.uniform(-0.5, 0.5)
-        self._instances[instance_id] = _Instance(instance_id, dispatch_pb2.InstanceStatus(), credit=credit)
+        deficit = level + self._rng.uniform(-0.5, 0.5)
+        self._instances[instance_id] = _Instance(instance_id, dispatch_pb2.InstanceStatus(), deficit=deficit)
 
     def remove(self, instance_id: str) -> None:
         """Forget an instance, if it is known."""

@@ -13,8 +13,7 @@ from aiohttp.test_utils import make_mocked_request
 from coordinator.common.model.errors import CoordinatorError, Overloaded, QueueFull, QuotaExceeded, TooBusy
 from coordinator.common.model.scope import Scope
 from tests.support.virtual_time import skipping_waits
-from worker_agent.tasks.gateway import rate_limit as pacing
-from worker_agent.tasks.gateway import usage
+from worker_agent.tasks.gateway import rate_limit, usage
 from worker_agent.tasks.gateway.mcp import exchange
 from worker_agent.tasks.gateway.rate_limit import BURST_REQUESTS, REQUESTS_PER_S, WAIT_S_MAX, RequestPacer, WorkPacer
 from worker_agent.tasks.gateway.routes import KEEPALIVE_S, TaskRoutes
@@ -53,7 +52,7 @@ def test_silence_earns_only_one_burst() -> None:
 
 
 def test_silent_users_are_forgotten_and_a_flooding_one_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pacing, "USERS_MAX", 3)
+    monkeypatch.setattr(rate_limit, "USERS_MAX", 3)
     pacer = RequestPacer()
     flood(pacer, 0)
     for number in range(10):
@@ -65,9 +64,9 @@ def test_silent_users_are_forgotten_and_a_flooding_one_is_not(monkeypatch: pytes
 def test_work_that_exceeds_a_burst_is_done_at_once_and_delays_what_follows() -> None:
     """Otherwise the largest request could never be served, or would cost nothing."""
     pacer = WorkPacer()
-    assert pacer.charge("mallory", 3 * pacing.BURST_WORK_S, 0) == 0
+    assert pacer.charge("mallory", 3 * rate_limit.BURST_WORK_S, 0) == 0
     wait_s = pacer.charge("mallory", 0, 0)
-    assert wait_s == pytest.approx(2 * pacing.BURST_WORK_S / pacing.LOOP_SHARE)
+    assert wait_s == pytest.approx(2 * rate_limit.BURST_WORK_S / rate_limit.LOOP_SHARE)
     assert pacer.charge("ann", 0, 0) == 0
     assert pacer.charge("mallory", 0, wait_s) == pytest.approx(0)
 
@@ -104,8 +103,8 @@ def small_burst(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a user send one request, and then one in a minute."""
     monkeypatch.setattr(f"{TaskRoutes.__module__}.admit_caller", Mock())
     monkeypatch.setattr(usage, "hold_refusal", lambda request, hold_s: asyncio.sleep(hold_s))
-    monkeypatch.setattr(pacing, "BURST_REQUESTS", 1)
-    monkeypatch.setattr(pacing, "REQUESTS_PER_S", 1 / 64)
+    monkeypatch.setattr(rate_limit, "BURST_REQUESTS", 1)
+    monkeypatch.setattr(rate_limit, "REQUESTS_PER_S", 1 / 64)
 
 
 @pytest.mark.usefixtures("small_burst")

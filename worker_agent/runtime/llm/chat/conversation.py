@@ -1,4 +1,4 @@
-"""Convert OpenAI-style messages to those of Pydantic AI, and its response to a `Reply`. Pure.
+"""Convert OpenAI-style messages to those of Pydantic AI, and its response to a `Reply`. No I/O.
 
 A history may have been written by other models, or cut anywhere. What one provider accepts and another refuses is
 repaired here, because the same history would otherwise fail every later turn.

@@ -3,7 +3,7 @@
 | Module | Purpose |
 | --- | --- |
 | `intercept` | Wraps the HTTP libraries, so that every client's model calls become an `Exchange` |
-| `exchange`, `charge`, `relay` | One request: sending it again in an outage, its reservation, and its stream |
+| `exchange`, `charge`, `stream` | One request: sending it again in an outage, its reservation, and its stream |
 | `receiver`, `framing`, `ending` | Reading a response, and deciding whether it is whole |
 | `stream_usage` | Asking for a stream's usage on the caller's behalf, and hiding it |
 | `closing` | Keeping a closed client's connections while a stopped call is read |

@@ -1,4 +1,4 @@
-"""Decide whether a reply is whole. Pure.
+"""Decide whether a reply is whole. No I/O.
 
 Clients accept a stream that stops anywhere, and frameworks repair half-written JSON. Together they would turn
 `refund(125000)` into `refund(12)`. Three rules prevent that:

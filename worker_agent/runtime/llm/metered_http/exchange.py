@@ -3,7 +3,7 @@
 The caller gets the provider's response unchanged, with six exceptions:
 
 - A stream is decompressed. While the attempt emits the text of an async client's stream, consecutive text events are
-  batched and merged (relay.py).
+  batched and merged (stream.py).
 - A stream's usage is left out if only the meter has asked for it (stream_usage.py).
 - Inside a step that an earlier attempt left unfinished, that attempt's reply may be reused. Nothing is sent then.
 - Half an answer is an error (ending.py). A stream without its final event raises the library's connection error. A tool
@@ -13,7 +13,7 @@ The caller gets the provider's response unchanged, with six exceptions:
 - During an outage, a call that is only a part of a step is sent again (replay/operations/resending.py). That happens
   only while the caller has seen nothing of the response. Each try has its own reservation.
 
-charge.py holds the reservation, receiver.py reads the reply, and relay.py passes a stream on.
+charge.py holds the reservation, receiver.py reads the reply, and stream.py passes a stream on.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from worker_agent.runtime.llm.metered_http.closing import current_charge
 from worker_agent.runtime.llm.metered_http.libraries import connection_error, make_response, without_body_headers
 from worker_agent.runtime.llm.metered_http.receiver import Receiver
 from worker_agent.runtime.llm.metered_http.recording import Recording
-from worker_agent.runtime.llm.metered_http.stream import Relay
+from worker_agent.runtime.llm.metered_http.stream import MeteredStream
 from worker_agent.runtime.llm.metered_http.stream_usage import UsageFilter, UsageOption
 from worker_agent.runtime.llm.providers import KeyOwner, record_rate_limit
 from worker_agent.runtime.llm.recognition import is_signed_for_aws
@@ -102,8 +102,8 @@ class Exchange:
         """
         self._is_streamed = False
         """Whether a stream of events has begun. After that, the request is never sent again."""
-        self._is_relayed = False
-        """Whether a `Relay` reads the response, and ends the call."""
+        self._has_stream = False
+        """Whether a `MeteredStream` reads the response, and ends the call."""
         self._begin_try()
 
     def _begin_try(self) -> None:
@@ -213,7 +213,7 @@ class Exchange:
             self._charge.leave(is_cancelled=True)
             await self._charge.settlement()
             raise
-        if not self._is_relayed:
+        if not self._has_stream:
             _raise_unless_providers(await self._charge.settlement())
         return response
 
@@ -229,17 +229,17 @@ class Exchange:
             self._charge.leave(is_cancelled=True)
             self._charge.settlement_blocking()
             raise
-        if not self._is_relayed:
+        if not self._has_stream:
             _raise_unless_providers(self._charge.settlement_blocking())
         return response
 
     async def _transfer(self, send: Callable[[], Awaitable[Any]]) -> Any:
-        """Send the request, and read the response or start to relay it."""
+        """Send the request, and read the response or start to pass it on."""
         try:
             response = await send()
             self._read_headers(response)
-            if self._is_relayed:
-                self._relay(response).start(self._pace())
+            if self._has_stream:
+                self._stream_of(response).start(self._pace())
                 return response
             try:
                 body = await response.aread() if self._needs_body(response) else b""
@@ -255,8 +255,8 @@ class Exchange:
         try:
             response = send()
             self._read_headers(response)
-            if self._is_relayed:
-                self._relay(response).start_blocking()
+            if self._has_stream:
+                self._stream_of(response).start_blocking()
                 return response
             try:
                 body = response.read() if self._needs_body(response) else b""
@@ -300,8 +300,10 @@ class Exchange:
         threading.Thread(target=copy_context().run, args=(transfer,), name="model call", daemon=True).start()
         return outcome.future.result()
 
-    def _relay(self, response: Any) -> Relay:
-        return Relay(self._http, response, self._receiver, self._charge, hides_usage=self._usage_option is not None)
+    def _stream_of(self, response: Any) -> MeteredStream:
+        return MeteredStream(
+            self._http, response, self._receiver, self._charge, hides_usage=self._usage_option is not None
+        )
 
     def _pace(self) -> Pace | None:
         """Return the attempt's `Pace`, which batches streamed text, or None if this stream must not be batched.
@@ -317,7 +319,7 @@ class Exchange:
             record_rate_limit(response.headers)
         self._receiver.begin(response.headers.get("content-type", ""))
         self._is_streamed = response.is_success and self._receiver.has_events
-        self._is_relayed = self._is_streamed and not response.is_closed
+        self._has_stream = self._is_streamed and not response.is_closed
 
     def _needs_body(self, response: Any) -> bool:
         """Return whether to read the whole body before returning the response.

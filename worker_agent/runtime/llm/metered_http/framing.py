@@ -1,4 +1,4 @@
-"""Split a streamed reply into its events. Pure."""
+"""Split a streamed reply into its events. No I/O."""
 
 from __future__ import annotations
 

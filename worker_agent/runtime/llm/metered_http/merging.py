@@ -1,4 +1,4 @@
-"""Join the text events of a streamed reply that have arrived together, before anything else reads them. Pure.
+"""Join the text events of a streamed reply that have arrived together, before anything else reads them. No I/O.
 
 The meter and the providers' libraries spend most of a stream's CPU time on each event, whatever its length.
 

@@ -4,7 +4,7 @@ A *pump* reads the stream ahead of the caller, into a buffer. A stream that the 
 ends, is charged, and releases its reservation. A reply that is not whole ends in an exception instead of its
 final event.
 
-While the attempt emits a reply's text, an async pump reads once in each tick (../../pacing.py), and joins the text
+While the attempt emits a reply's text, an async pump reads once in each tick (output_ticks.py), and joins the text
 events that have arrived. Otherwise the caller gets the provider's events unchanged, and at once.
 """
 
@@ -34,7 +34,7 @@ DRAIN_S = 5.0
 """How long to wait for a reply's usage report after the caller has closed the stream."""
 
 
-class Relay:
+class MeteredStream:
     """Replaces the body of a streamed response with a buffer, which it fills and meters in the background.
 
     Call `start` or `start_blocking` once.

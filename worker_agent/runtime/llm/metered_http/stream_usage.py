@@ -98,7 +98,7 @@ def _is_raised_refusal(error: Exception) -> bool:
 
 
 class UsageFilter:
-    """Removes the event that has only the usage from a stream. Pure."""
+    """Removes the event that has only the usage from a stream. No I/O."""
 
     def __init__(self) -> None:
         self._unfinished_line = b""

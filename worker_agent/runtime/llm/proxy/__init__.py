@@ -8,5 +8,5 @@ A request passes through these modules:
 1. `server.py` authenticates it and reads its body, within limits on memory.
 2. `routes.py` finds its API and its model's provider, and `rules.py` checks and completes its fields, with the help of
    `openai_rules.py` and `anthropic_rules.py`. They are pure.
-3. `upstream.py` sends it through the meter, and relays the reply.
+3. `upstream.py` sends it through the meter, and returns the reply.
 """

@@ -1,4 +1,4 @@
-"""The paths and models that the proxy serves, and the form of its own responses. Pure."""
+"""The paths and models that the proxy serves, and the form of its own responses. No I/O."""
 
 from __future__ import annotations
 

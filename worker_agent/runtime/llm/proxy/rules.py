@@ -1,4 +1,4 @@
-"""Check and complete the fields of a request, whatever its API. Pure."""
+"""Check and complete the fields of a request, whatever its API. No I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Send a program's request to the provider with the operator's key, and relay the reply."""
+"""Send a program's request to the provider with the operator's key, and return the reply."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ A throttled task would run the program again, and pay again for its earlier call
 """
 ANTHROPIC_VERSION = "2023-06-01"
 
-_RELAYED_HEADERS = ("Content-Type", "Retry-After", "X-Should-Retry")
+_FORWARDED_HEADERS = ("Content-Type", "Retry-After", "X-Should-Retry")
 _NAME_LIST = re.compile(r"[\w.,\- ]*", re.ASCII)
 
 
@@ -52,7 +52,7 @@ class _Call:
 
 
 class Upstream:
-    """Validates one program's requests, forwards them to the provider through the meter, and relays the replies."""
+    """Validates one program's requests, forwards them to the provider through the meter, and returns the replies."""
 
     def __init__(
         self,
@@ -112,7 +112,7 @@ class Upstream:
                 with already_metered():
                     response = await send(outgoing)
             stack.push_async_callback(response.aclose)
-            return await _relay(call, response, request)
+            return await _forward_reply(call, response, request)
 
     def _prepare(self, route: Route, text: str) -> _Call:
         accounts = self._endpoint.accounts
@@ -179,14 +179,14 @@ def _headers(account: Account, route: Route, request: web.BaseRequest) -> dict[s
     return headers
 
 
-async def _relay(call: _Call, upstream: Any, request: web.BaseRequest) -> web.StreamResponse:
+async def _forward_reply(call: _Call, upstream: Any, request: web.BaseRequest) -> web.StreamResponse:
     from aiohttp import web
 
     status = upstream.status_code
     if status in (401, 403):  # Providers quote a part of the rejected key.
         return error_response(502, f"the model endpoint returned HTTP {status}; check the worker's key")
 
-    headers = {name: upstream.headers[name] for name in _RELAYED_HEADERS if name in upstream.headers}
+    headers = {name: upstream.headers[name] for name in _FORWARDED_HEADERS if name in upstream.headers}
     if not upstream.is_success:
         content = (await upstream.aread()).replace(call.account.key.encode(), b"[key]")
         return web.Response(status=status, body=content, headers=headers)

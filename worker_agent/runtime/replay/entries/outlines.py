@@ -1,4 +1,4 @@
-"""Compare a replay's changes with those that were committed at the same point. A deployment can alter them. Pure.
+"""Compare a replay's changes with those that were committed at the same point. A deployment can alter them. No I/O.
 
 The invariant: a replay commits no change twice, and loses none that a deployment has added. Where it cannot tell which
 is which, the task is paused.

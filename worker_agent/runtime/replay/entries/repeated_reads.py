@@ -1,4 +1,4 @@
-"""Store the value of a read only if it has changed, because a loop may read the same large key many times. Pure.
+"""Store the value of a read only if it has changed, because a loop may read the same large key many times. No I/O.
 
 The invariant: `abbreviate` and `expand` see every stored read once, in log order. That includes the reads which a
 revision drops, because a later entry may refer to their value.

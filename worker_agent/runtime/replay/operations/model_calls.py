@@ -1,4 +1,4 @@
-"""Decide whether a recorded reply answers a call of `ctx.llm` whose request has changed. Pure.
+"""Decide whether a recorded reply answers a call of `ctx.llm` whose request has changed. No I/O.
 
 People edit prompts every day, and a model call has no effect in the world. So unlike another step, it can match an
 entry that has other inputs. The invariant: the handler never acts on the reply to one call as if it were another's.

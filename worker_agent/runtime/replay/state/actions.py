@@ -1,4 +1,4 @@
-"""Tell which calls are *actions*: those that cannot be taken back, so that the reads before them must stand. Pure.
+"""Tell which calls are *actions*: those that cannot be taken back, so that the reads before them must stand. No I/O.
 
 A step, a transaction, an agent's run, a streamed reply, a child, a signal, a wait and a commit are actions. Reads,
 times, `ctx.take_pending` and calls of `ctx.llm` that do not stream their reply are not.

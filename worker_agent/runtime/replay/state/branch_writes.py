@@ -1,4 +1,4 @@
-"""Detect lost updates between the asyncio tasks and threads (*branches*) of one handler. Pure.
+"""Detect lost updates between the asyncio tasks and threads (*branches*) of one handler. No I/O.
 
 Branches share their uncommitted changes, so no commit could notice that.
 """

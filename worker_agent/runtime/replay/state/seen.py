@@ -1,4 +1,4 @@
-"""Track the reads from which a handler may have computed its later writes, for conflict detection. Pure.
+"""Track the reads from which a handler may have computed its later writes, for conflict detection. No I/O.
 
 Nothing shows from which read a handler has computed a value. So a write of a key conflicts unless the key still has the
 value of every read that *counts*. ../conflicts.py compares them. A key has up to three, one for each kind of reader:

@@ -1,4 +1,4 @@
-"""The journal entry that is stored in one write with a transaction's changes. Pure."""
+"""The journal entry that is stored in one write with a transaction's changes. No I/O."""
 
 from __future__ import annotations
 

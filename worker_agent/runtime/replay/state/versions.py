@@ -1,4 +1,4 @@
-"""Track the keys for which the worker remembers which version the handler has read. Pure.
+"""Track the keys for which the worker remembers which version the handler has read. No I/O.
 
 The worker makes the next commit conditional on those versions, so ../conflicts.py need not fetch these keys again.
 """

@@ -1,4 +1,4 @@
-"""Limit the log of one attempt. Pure.
+"""Limit the log of one attempt. No I/O.
 
 Invariant: about HEAD_CHARS and TAIL_CHARS are stored at most, and the log says where lines are missing.
 """

@@ -1,4 +1,4 @@
-"""Translate between the owner's messages about an attempt and the handler process's. Pure."""
+"""Translate between the owner's messages about an attempt and the handler process's. No I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The instance's side of the protocols in dispatch.proto: its streams, its slots and the attempts that it holds. Pure.
+"""The instance's side of the protocols in dispatch.proto: its streams, its slots and its attempts. No I/O.
 
 Invariant: an attempt's writes are kept, in order, until an owner has acknowledged them. Whichever owner reclaims the
 attempt thus gets all that it lacks.

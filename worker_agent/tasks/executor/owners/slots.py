@@ -1,4 +1,4 @@
-"""Allocate the slots of one pool of an instance among the dispatchers. Pure.
+"""Allocate the slots of one pool of an instance among the dispatchers. No I/O.
 
 Invariant: the instance alone decides, and accepts a task only for a slot that is free and not allotted to another
 dispatcher.

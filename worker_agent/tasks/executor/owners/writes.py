@@ -1,4 +1,4 @@
-"""Encode what a handler wants stored as the messages of dispatch.proto. Pure.
+"""Encode what a handler wants stored as the messages of dispatch.proto. No I/O.
 
 Invariant: one request of the handler becomes one `AttemptWrite`, which the owner applies atomically.
 """

@@ -1,4 +1,4 @@
-"""Decide when the pools that share handler processes get another one, and when they give one up. Pure.
+"""Decide when the pools that share handler processes get another one, and when they give one up. No I/O.
 
 A Python process uses at most about one core. Another one helps only if there is work to divide, and a core and memory
 to spare. A process that is short of CPU time because the machine is full never looks busy here, so none is added then.

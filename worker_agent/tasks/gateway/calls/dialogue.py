@@ -1,4 +1,4 @@
-"""Decide what happens in a call, given what the caller does and the events of their thread. Pure.
+"""Decide what happens in a call, given what the caller does and the events of their thread. No I/O.
 
 1. Each utterance of the caller is a turn. It stops the turn before it, unless that waits for an approval, which the
    owner then withdraws.

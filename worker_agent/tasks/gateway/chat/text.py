@@ -1,4 +1,4 @@
-"""Turn a task's output and result into text that can only grow, because a chat stream has no retractions. Pure."""
+"""Turn a task's output and result into text that can only grow, because a chat stream has no retractions. No I/O."""
 
 from __future__ import annotations
 

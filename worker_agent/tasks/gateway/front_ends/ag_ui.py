@@ -1,4 +1,4 @@
-"""Read AG-UI's requests, and render a thread as its events and messages. Pure.
+"""Read AG-UI's requests, and render a thread as its events and messages. No I/O.
 
 Requests are the types of `ag-ui-protocol`. Events are dictionaries, which cost a tenth as much to encode; the tests
 validate them against that package.

@@ -1,4 +1,4 @@
-"""Read the requests of the AI SDK's `useChat`, and render a thread as its messages and their chunks. Pure.
+"""Read the requests of the AI SDK's `useChat`, and render a thread as its messages and their chunks. No I/O.
 
 A turn's whole reply is one message, with the turn's id. Each of its assistant events is a step. The protocol knows
 approvals only for tool calls, so any other wait is a call of the tool QUESTION_TOOL.

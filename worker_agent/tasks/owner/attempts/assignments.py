@@ -1,4 +1,4 @@
-"""Build the message that starts an attempt. Pure. It has all that most attempts need, so that they ask for nothing."""
+"""Build the message that starts an attempt. It has all that most attempts need, so they ask for nothing. No I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Get the outcomes of other tasks for a running one. Pure.
+"""Get the outcomes of other tasks for a running one. No I/O.
 
 A `watch` message returns the outcome, or registers the sender for a `wake` message. That is only a hint to ask again,
 and can be lost, for example in a restore from backup. So a running task also polls the tasks that it awaits.

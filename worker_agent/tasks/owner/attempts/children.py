@@ -1,4 +1,4 @@
-"""Submit the children of a running task. Pure.
+"""Submit the children of a running task. No I/O.
 
 The write that posts a child also lists it among its parent's relatives, so that a cancellation cannot miss it.
 """
@@ -11,7 +11,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptReply, ChildRequest, OutboxMe
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.grpc.errors import encode_error
-from worker_agent.tasks.owner import validation as admission
+from worker_agent.tasks.owner import validation
 from worker_agent.tasks.owner.attempts.limits import history_error
 from worker_agent.tasks.owner.attempts.permissions import Permissions
 from worker_agent.tasks.owner.context import OwnerContext
@@ -55,7 +55,7 @@ class Children:
         settings = self._context.settings
         self._permissions.check_instance(attempt, submission.name)  # The catalog may be newer now.
         if submission.is_check:  # A delayed child, which comes again with the commit.
-            admission.admit(submission, catalog=self._context.catalog, settings=settings, now_ms=0)
+            validation.admit(submission, catalog=self._context.catalog, settings=settings, now_ms=0)
             attempt.reply(job.number, AttemptReply(tasks=[Task(id=submission.id)]))
             return
         if attempt.task.cancel_requested:  # The attempt is about to stop.

@@ -1,4 +1,4 @@
-"""Apply a handler's changes at a commit point: state, schedules, delayed children and taken messages. Pure.
+"""Apply a handler's changes at a commit point: state, schedules, delayed children and taken messages. No I/O.
 
 All are checked before any is written, so a commit applies as a whole or not at all.
 """
@@ -18,7 +18,7 @@ from coordinator.common.model.keys import SCHEDULE_PREFIX, check_user_id
 from coordinator.fleet.tasks import model
 from worker_agent.cluster.state import read_sets
 from worker_agent.cluster.state.writes import Accept, Refuse
-from worker_agent.tasks.owner import validation as admission
+from worker_agent.tasks.owner import validation
 from worker_agent.tasks.owner.attempts.children import Children
 from worker_agent.tasks.owner.attempts.permissions import Permissions, is_own_key
 from worker_agent.tasks.owner.context import OwnerContext
@@ -106,7 +106,7 @@ class Commits:
         context = self._context
         now_ms = context.clock.wall_ms()
         children = [self._permissions.complete_child(attempt, each) for each in changes.children]
-        self._tenants.check_bytes(attempt.tenant, admission.AWAITED_SIGNAL_SHARES)
+        self._tenants.check_bytes(attempt.tenant, validation.AWAITED_SIGNAL_SHARES)
         for child in children:
             if attempt.instance.is_stateless:  # An unknown name could be defined with cross_user=True later.
                 model.find_definition(context.catalog, child.submission.name)
@@ -114,7 +114,7 @@ class Commits:
                 check_user_id(child.submission.user)
             child.submission.is_committed = True
             child.submission.is_check = False
-            admission.admit(child.submission, catalog=context.catalog, settings=context.settings, now_ms=now_ms)
+            validation.admit(child.submission, catalog=context.catalog, settings=context.settings, now_ms=now_ms)
         return children
 
     def _state_write(self, attempt: OwnerAttempt, changes: TurnChanges) -> WriteRequest:

@@ -1,4 +1,4 @@
-"""Start, adopt and end attempts. Pure.
+"""Start, adopt and end attempts. No I/O.
 
 An attempt's random id is durable in its task's row before its instance hears of it. The id leaves the row in the same
 write that gives the task its next state. node.py decides when an instance has lost an attempt.

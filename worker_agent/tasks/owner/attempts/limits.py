@@ -1,4 +1,4 @@
-"""Check the size and form of an attempt's write. Pure. A write that fails here ends the attempt, and is not applied."""
+"""Check the size and form of an attempt's write. A failed check ends the attempt, and applies nothing. No I/O."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from coordinator.api.v1.dispatch_pb2 import AttemptWrite
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX
-from worker_agent.tasks.owner import validation as admission
+from worker_agent.tasks.owner import validation
 from worker_agent.tasks.owner.store.live import OwnerAttempt
 from worker_agent.tasks.owner.store.tenants import Tenants
 
@@ -64,7 +64,7 @@ class WriteLimits:
         if result.ByteSize() > 2 * ROW_INLINE_BYTES_MAX:
             raise PayloadTooLarge(f"the result has {result.ByteSize()} bytes; upload it and send the reference")
         if result.wait.ByteSize() > FULL_WAIT_BYTES:
-            self._tenants.check_bytes(attempt.tenant, admission.CHILD_SHARES)
+            self._tenants.check_bytes(attempt.tenant, validation.CHILD_SHARES)
 
     def _check_growth(self, attempt: OwnerAttempt, write: AttemptWrite, size_bytes: int) -> None:
         journal_bytes = attempt.row.log_bytes + attempt.unsaved.size_bytes

@@ -1,4 +1,4 @@
-"""Pass a running attempt's output on to its subscribers. Pure.
+"""Pass a running attempt's output on to its subscribers. No I/O.
 
 Subscribers get a value at once, before it is durable, so that a streamed reply does not wait for replication. A
 *retraction* is an output entry that takes earlier values back. A crash must not undo one that a subscriber has seen, so

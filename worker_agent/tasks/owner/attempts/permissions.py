@@ -1,4 +1,4 @@
-"""Decide what an attempt may do to other tasks. Pure.
+"""Decide what an attempt may do to other tasks. No I/O.
 
 The user, the priority limit and the parent come from the attempt's stored row and the catalog, never from its message.
 """
@@ -13,8 +13,7 @@ from coordinator.common.model.scope import Scope
 from coordinator.features.blobs.reference import is_file_key
 from coordinator.fleet.tasks import model
 from coordinator.fleet.tasks.ownership import require_cross_user
-from worker_agent.tasks.owner import lifecycle
-from worker_agent.tasks.owner import validation as admission
+from worker_agent.tasks.owner import lifecycle, validation
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.outbox import addressee
 from worker_agent.tasks.owner.store.live import OwnerAttempt
@@ -91,7 +90,7 @@ class Permissions:
         """Raise Forbidden if a stateless instance would reach other users by submitting a task or pipeline."""
         if attempt.instance.is_stateless:
             context = self._context
-            admission.check_instance(name, pool=attempt.task.pool, catalog=context.catalog, settings=context.settings)
+            validation.check_instance(name, pool=attempt.task.pool, catalog=context.catalog, settings=context.settings)
 
     def _scope(self, attempt: OwnerAttempt) -> Scope:
         """Return whom the task may act for. Raises Forbidden if its instance may not run it at all."""

@@ -1,4 +1,4 @@
-"""Pass each message about an attempt to the part that handles it, and apply its reports. Pure.
+"""Pass each message about an attempt to the part that handles it, and apply its reports. No I/O.
 
 A report says what the handler is doing now. It replaces the previous one, and is not stored.
 """

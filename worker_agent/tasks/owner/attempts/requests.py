@@ -1,4 +1,4 @@
-"""Answer an attempt's requests. Pure.
+"""Answer an attempt's requests. No I/O.
 
 Unlike a write, a request is not counted, and the instance repeats it to a new owner. So each must be safe to repeat.
 """

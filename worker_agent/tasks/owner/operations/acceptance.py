@@ -1,4 +1,4 @@
-"""Accept submissions. Pure. Every check comes before the first write, so a refusal changes nothing."""
+"""Accept submissions. No I/O. Every check comes before the first write, so a refusal changes nothing."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from coordinator.fleet.tasks import model
 from worker_agent.cluster.state.generation import being_erased
 from worker_agent.tasks.dispatcher import deadlines
 from worker_agent.tasks.dispatcher.entries import QueueEntry
-from worker_agent.tasks.owner import lifecycle
-from worker_agent.tasks.owner import validation as admission
+from worker_agent.tasks.owner import lifecycle, validation
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.operations.codes import Codes
 from worker_agent.tasks.owner.operations.control_messages import ControlMessage, ControlMessages
@@ -87,7 +86,7 @@ class Acceptance:
             raise UserErased.of(tenant.user)
         if tenant.generation.is_erasing:
             raise being_erased(tenant.user)
-        row = admission.admit(submission, catalog=context.catalog, settings=context.settings, now_ms=now_ms)
+        row = validation.admit(submission, catalog=context.catalog, settings=context.settings, now_ms=now_ms)
         if submission.is_check:
             return True
         if self._table.row(tenant, submission.id):
@@ -108,7 +107,7 @@ class Acceptance:
         caller = self._table.entries.get(task.caller_id)
         if task.has_deadline and caller and caller.attempt:
             entry.continues = deadlines.continue_run(caller)
-        interrupts = admission.interrupts(submission, context.catalog)
+        interrupts = validation.interrupts(submission, context.catalog)
         entry.serves_turn = caller is not None and caller.serves_turn and caller.user == task.user
         if waited_s is not None:
             _note_admission(entry, row, waited_s=waited_s)
@@ -134,17 +133,17 @@ class Acceptance:
     ) -> None:
         """Store refused work that nobody can be asked to send again, such as a schedule's run, unless its task exists.
 
-        `instance_pool` is as for `admission.unadmitted_row`.
+        `instance_pool` is as for `validation.unadmitted_row`.
         """
         context = self._context
         tenant = self._tenants.get(model.tenant_of(submission))
         if self._table.row(tenant, submission.id):
             return
         now_ms = context.clock.wall_ms()
-        row = admission.unadmitted_row(
+        row = validation.unadmitted_row(
             submission, instance_pool=instance_pool, catalog=context.catalog, settings=context.settings, now_ms=now_ms
         )
-        lifecycle.finish(row, lifecycle.FAILED, now_ms, error=admission.describe_refusal(refusal))
+        lifecycle.finish(row, lifecycle.FAILED, now_ms, error=validation.describe_refusal(refusal))
         row.task.sequence = self._sequences.next(now_ms)
         self._placement.add(LiveTask(row.task, tenant, self._table.source), row)
 
@@ -192,7 +191,7 @@ class Acceptance:
         if self._codes.find_approval(tenant, submission) or self._stops_a_turn(tenant, submission):
             return None
         # Under overload most turns get no further, so this builds no more of the task than its queue needs.
-        priority = admission.priority_of(submission, model.declared_priority(context.catalog, submission.name))
+        priority = validation.priority_of(submission, model.declared_priority(context.catalog, submission.name))
         task = Task(
             id=submission.id, name=definition.name, user=submission.user, pool=definition.pool, priority=priority
         )
@@ -208,10 +207,10 @@ class Acceptance:
         control = self._control_messages.find(tenant, submission)
         if control:  # One that stops nothing is still stored, and can be repeated without end.
             return bool(control.turns_to_stop)
-        if tenant not in self._lines.by_tenant or not admission.interrupts(submission, context.catalog):
+        if tenant not in self._lines.by_tenant or not validation.interrupts(submission, context.catalog):
             return False
         now_ms = context.clock.wall_ms()
-        row = admission.admit(submission, catalog=context.catalog, settings=context.settings, now_ms=now_ms)
+        row = validation.admit(submission, catalog=context.catalog, settings=context.settings, now_ms=now_ms)
         line = self._lines.find(LiveTask(row.task, tenant, self._table.source), row)
         return line is not None and len(line.tasks) == 1
 
@@ -235,7 +234,7 @@ class Acceptance:
     def _check_room(self, entry: LiveTask, row: TaskRow, *, is_delayed: bool, interrupts: bool) -> None:
         """Raise if a new task's user, queue or pipeline is full, or if it would miss its deadline."""
         task = row.task
-        self._tenants.check_bytes(entry.tenant, admission.CHILD_SHARES if task.caller_id else 1)
+        self._tenants.check_bytes(entry.tenant, validation.CHILD_SHARES if task.caller_id else 1)
         buffer = 0
         if entry.stage and not is_delayed:
             buffer = task.pipeline.definition.stages[0].buffer or model.DEFAULT_STAGE_BUFFER

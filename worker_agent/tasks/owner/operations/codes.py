@@ -1,4 +1,4 @@
-"""Take a message that is only a confirmation code as the answer to the approval that asks for one. Pure.
+"""Take a message that is only a confirmation code as the answer to the approval that asks for one. No I/O.
 
 Every client can post a message, so this needs nothing from a channel or a front end. The message starts no turn, and
 withdraws nothing. Its sender is told the id of the waiting turn, as if it had sent that turn's message again.

@@ -1,4 +1,4 @@
-"""Signal, cancel, wake, redrive and unpause tasks. Pure.
+"""Signal, cancel, wake, redrive and unpause tasks. No I/O.
 
 A running task is only told, and stays as it is until its attempt ends. Any other task changes state at once. Repeating
 a signal or a cancellation changes nothing.
@@ -14,8 +14,7 @@ from coordinator.common.model.keys import SYSTEM_USER
 from coordinator.fleet.tasks import differences, model
 from coordinator.fleet.tasks.waits import check_room, is_awaited
 from worker_agent.tasks.dispatcher.obstacles import ended_attempts
-from worker_agent.tasks.owner import lifecycle, questions
-from worker_agent.tasks.owner import validation as admission
+from worker_agent.tasks.owner import lifecycle, questions, validation
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.operations.propagation import Propagation
 from worker_agent.tasks.owner.queueing.placement import Placement
@@ -92,7 +91,7 @@ class Control:
         consumed_ids = attempt.unsaved.consumed if attempt else []
         pending = [each for each in task.signals if each.id not in consumed_ids]
         check_room(task.id, pending, signal, wait)
-        self._tenants.check_bytes(tenant, admission.AWAITED_SIGNAL_SHARES if ends_wait else 1)
+        self._tenants.check_bytes(tenant, validation.AWAITED_SIGNAL_SHARES if ends_wait else 1)
         question = None
         if signal.answers:
             question = questions.check_answer(task, signal, open_approval(tenant, task, signal.name))
@@ -180,11 +179,11 @@ class Control:
 
     def _admit_again(self, row: TaskRow) -> TaskRow:
         try:
-            return admission.admit_again(row, catalog=self._context.catalog, settings=self._context.settings)
+            return validation.admit_again(row, catalog=self._context.catalog, settings=self._context.settings)
         except (InvalidRequest, Forbidden) as refusal:
             raise Refused(
                 RefusalReason.PRECONDITION,
-                f"task {row.task.id} still cannot start ({admission.describe_refusal(refusal)}); deploy code that "
+                f"task {row.task.id} still cannot start ({validation.describe_refusal(refusal)}); deploy code that "
                 f"accepts it, or drop it with `clusterctl queues drop {row.task.id}`",
             ) from None
 

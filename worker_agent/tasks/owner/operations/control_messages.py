@@ -1,4 +1,4 @@
-"""Answer the control messages of coordinator/apps/threads/controls.py. Pure.
+"""Answer the control messages of coordinator/apps/threads/controls.py. No I/O.
 
 Such a message is stored as a turn that succeeds in the write that accepts it, without an attempt. So every protocol
 shows its reply like any other, and a repeated request finds its task instead of stopping a later turn.

@@ -1,4 +1,4 @@
-"""Do everything that follows from a task's end. Pure.
+"""Do everything that follows from a task's end. No I/O.
 
 Every task ends here, whatever the cause. So its final row shares one write with its thread's last event, the outbox
 messages to the tasks that wait for it, and the next stage of its pipeline.
@@ -15,8 +15,7 @@ from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.common.model.errors import Forbidden, InvalidRequest
 from coordinator.common.model.keys import SYSTEM_USER
 from coordinator.fleet.tasks import model
-from worker_agent.tasks.owner import lifecycle
-from worker_agent.tasks.owner import validation as admission
+from worker_agent.tasks.owner import lifecycle, validation
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.operations.propagation import Propagation
 from worker_agent.tasks.owner.outbox import Outbox
@@ -136,10 +135,10 @@ class Endings:
         settings = self._context.settings
         try:
             if instance_pool:  # A stateless instance has produced the arguments, so the stage gets only its rights.
-                admission.check_instance(submission.name, pool=instance_pool, catalog=catalog, settings=settings)
-            return admission.admit(submission, catalog=catalog, settings=settings, now_ms=now_ms)
+                validation.check_instance(submission.name, pool=instance_pool, catalog=catalog, settings=settings)
+            return validation.admit(submission, catalog=catalog, settings=settings, now_ms=now_ms)
         except (InvalidRequest, Forbidden) as error:
-            row = admission.unadmitted_row(
+            row = validation.unadmitted_row(
                 submission, instance_pool=instance_pool, catalog=catalog, settings=settings, now_ms=now_ms
             )
             lifecycle.finish(row, lifecycle.FAILED, now_ms, error=f"the next stage rejected the result: {error}")

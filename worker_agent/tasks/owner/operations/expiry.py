@@ -1,4 +1,4 @@
-"""End the waiting tasks that are out of time. Pure.
+"""End the waiting tasks that are out of time. No I/O.
 
 A deadline is final. A time to live is meant to shed a backlog, so it does not run while a task is held on purpose.
 """

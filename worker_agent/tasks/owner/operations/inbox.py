@@ -1,4 +1,4 @@
-"""Apply incoming outbox messages. Pure. Applying one twice changes nothing, because senders repeat them."""
+"""Apply incoming outbox messages. No I/O. Applying one twice changes nothing, because senders repeat them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tell a channel's user that a turn waits. Pure.
+"""Tell a channel's user that a turn waits. No I/O.
 
 A reader that follows a thread gets a `waiting` event at once. A channel has no reader, so the owner gives the same text
 to its delivery task. The text is never stored in the thread, and so never reaches a model.

@@ -1,4 +1,4 @@
-"""Pass a task's cancellation on to its children, and its outcome to the messages that it has taken. Pure.
+"""Pass a task's cancellation on to its children, and its outcome to the messages that it has taken. No I/O.
 
 A task may have thousands of relatives, so this goes a page at a time. Until the last page is done, the task's row has
 `told_until` and a timer, from which a new owner continues.

@@ -1,4 +1,4 @@
-"""Suspend and resume a user. Pure.
+"""Suspend and resume a user. No I/O.
 
 One of the user's task rows says that the user is suspended, so it moves and fails over with the tasks. While it
 exists, `Placement.release` holds tasks back instead of queueing them, their time to live does not run, and no schedule

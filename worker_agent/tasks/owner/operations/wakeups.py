@@ -1,4 +1,4 @@
-"""Act on the timers that are due. Pure.
+"""Act on the timers that are due. No I/O.
 
 One call does about a page of work, so that many timers with one time do not block the event loop. What is left stays
 due, and the next tick follows at once.

@@ -1,4 +1,4 @@
-"""Keep serial tasks in order. Pure.
+"""Keep serial tasks in order. No I/O.
 
 A *line* is a FIFO queue of one user's serial tasks, of which only the head may run. A task joins its line when it is
 due, and stays at the head through its retries. It leaves when it ends, when it is paused, when it is suspended at a

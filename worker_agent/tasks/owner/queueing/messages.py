@@ -1,4 +1,4 @@
-"""Handle the serial tasks that arrive while one runs. Pure.
+"""Handle the serial tasks that arrive while one runs. No I/O.
 
 A *message* is a serial task that has not started, behind a running task (a *turn*) of the same name and thread. The
 running task can *take* it with `ctx.take_pending`. That only reserves the message: it becomes TAKEN and keeps its

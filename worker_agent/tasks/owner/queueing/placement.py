@@ -1,4 +1,4 @@
-"""Queue, finish or evict a task that is not running, according to its state. Pure.
+"""Queue, finish or evict a task that is not running, according to its state. No I/O.
 
 Except when a turn takes it as a message, every change of such a task's state ends in `place`, which stores the row and
 chooses one of three places:

@@ -1,4 +1,4 @@
-"""Read one task's output for one reader, as one sequence without gaps or repeats. Pure.
+"""Read one task's output for one reader, as one sequence without gaps or repeats. No I/O.
 
 The reader has only a cursor. It reads from the running attempt's memory while it keeps up, and from stored rows
 otherwise, so a slow reader costs no memory and never slows the handler.

@@ -1,4 +1,4 @@
-"""Describe single tasks. Pure. A result is a copy, so changing it changes no row."""
+"""Describe single tasks. No I/O. A result is a copy, so changing it changes no row."""
 
 from __future__ import annotations
 

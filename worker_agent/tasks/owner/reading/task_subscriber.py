@@ -1,4 +1,4 @@
-"""Follow one task for one reader: its output as it arrives, and then its final record. Pure.
+"""Follow one task for one reader: its output as it arrives, and then its final record. No I/O.
 
 The end is sent only once it is durable, and after all output. A pipeline item is followed through its stages.
 """

@@ -1,4 +1,4 @@
-"""Follow one thread for one reader: its events once they are durable, and the drafts of its turns. Pure.
+"""Follow one thread for one reader: its events once they are durable, and the drafts of its turns. No I/O.
 
 The cursor is a position in the transcript and nothing else. A draft is provisional, so a reader that reconnects, or
 whose draft a retry has changed, simply gets the whole of it again.

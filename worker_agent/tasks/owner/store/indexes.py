@@ -1,4 +1,4 @@
-"""List the tasks that are not in memory, by state and submission time. Pure.
+"""List the tasks that are not in memory, by state and submission time. No I/O.
 
 Every `task/` row has exactly one index entry, which is written in the same batch. `TaskRow.index` names the index.
 """

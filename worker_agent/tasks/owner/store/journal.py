@@ -1,4 +1,4 @@
-"""A task's arguments, and its three logs: steps, output and log lines. Pure.
+"""A task's arguments, and its three logs: steps, output and log lines. No I/O.
 
 Entries are numbered from 1, and the task's row has the length of each log. A log row has consecutive entries, and its
 key ends with the index of its last one, so a scan after index N starts at the row that has entry N + 1.

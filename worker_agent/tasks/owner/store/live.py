@@ -1,4 +1,4 @@
-"""What memory holds of a queued or running task: its entry, its line and its attempt. Pure.
+"""What memory holds of a queued or running task: its entry, its line and its attempt. No I/O.
 
 These three refer to each other. `entry.line` is set exactly while the entry is in `line.tasks`, and `entry.attempt`
 exactly while that attempt `is_current`.

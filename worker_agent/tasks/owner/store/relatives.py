@@ -1,4 +1,4 @@
-"""The *relatives* of a task: its children, and the messages that it has taken. Pure.
+"""The *relatives* of a task: its children, and the messages that it has taken. No I/O.
 
 Each has a row of its own, because there may be thousands. `TaskRow.has_relatives` is set before the first is written.
 """

@@ -1,4 +1,4 @@
-"""Sequence numbers, which order tasks, places in line, outbox messages and threads. Pure."""
+"""Sequence numbers, which order tasks, places in line, outbox messages and threads. No I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Find and store the rows of tasks. Pure.
+"""Find and store the rows of tasks. No I/O.
 
 1. A task is in `entries` exactly if its row is under `live/`. Any other has a `task/` row and an index entry. `store`
    moves the row to match, so change `entries` first.

@@ -1,4 +1,4 @@
-"""Read and write the rows of one tenant, and delay side effects until the writes are durable. Pure.
+"""Read and write the rows of one tenant, and delay side effects until the writes are durable. No I/O.
 
 A *tenant* is a user, or a system key that holds tasks without a user.
 

@@ -1,4 +1,4 @@
-"""Cache a shard's `Tenant` objects, and count their tasks that are only on disk. Pure.
+"""Cache a shard's `Tenant` objects, and count their tasks that are only on disk. No I/O.
 
 1. A tenant is loaded when it is first used. `release_unused` drops it once nothing refers to it. So a name never has
    two `Tenant` objects, however long a request or a job keeps one.

@@ -1,4 +1,4 @@
-"""Remember when something is due. Pure. operations/wakeups.py acts on it.
+"""Remember when something is due. No I/O. operations/wakeups.py acts on it.
 
 What is not in memory has a timer row. A queued task needs no row for its delay or expiry, because a new owner loads it
 anyway. A timer may fire early or twice, but none is missed, because each row is covered in one of two ways:

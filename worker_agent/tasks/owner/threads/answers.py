@@ -1,4 +1,4 @@
-"""Record the answers to a thread's approvals. Pure.
+"""Record the answers to a thread's approvals. No I/O.
 
 Invariant: the write that stores an answer's signal also closes its approval. The handler may take the signal much
 later, because its pool is full or its task is paused. Until then the thread must not look as if the user could still

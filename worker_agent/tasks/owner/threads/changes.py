@@ -1,4 +1,4 @@
-"""Apply the changes to threads that come with a running task's write. Pure.
+"""Apply the changes to threads that come with a running task's write. No I/O.
 
 `check_changes` refuses all of a write's changes or none, before anything is written. A change without a thread's id is
 for the task's own turn.

@@ -1,4 +1,4 @@
-"""Delete a thread, a page at a time. Pure.
+"""Delete a thread, a page at a time. No I/O.
 
 The thread is hidden at once, and has a timer row until its last row is gone. Its turns end first, because their steps
 could still write its state keys. Its head goes last, and keeps a new thread from taking the id before then.

@@ -1,4 +1,4 @@
-"""Store the verdicts of guards, and keep a turn from every model if its message has not passed. Pure.
+"""Store the verdicts of guards, and keep a turn from every model if its message has not passed. No I/O.
 
 If a task has a guard, its turn is *unchecked* until the verdict is stored, and other tasks do not read it. Otherwise a
 user could get any text into the history, by stopping its turn or by sending a second message before the guard has

@@ -1,4 +1,4 @@
-"""Rewind, reset and stop threads. Pure. apps/threads/spans.py works out what is superseded.
+"""Rewind, reset and stop threads. No I/O. apps/threads/spans.py works out what is superseded.
 
 Turns can overlap, so the events after a message are not all of its turn or of later ones. A rewind looks at them, and
 keeps those of earlier turns. The turns that it cancels are marked, so that whatever they still write is superseded too.

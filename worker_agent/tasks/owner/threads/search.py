@@ -1,4 +1,4 @@
-"""Search a user's threads by scanning their events, newest first. Pure.
+"""Search a user's threads by scanning their events, newest first. No I/O.
 
 There is no index to keep, replicate or erase. One call examines a bounded number of events, and returns where the next
 goes on. It pauses after each short step, so that it can run on the event loop that serves shards. An OS thread

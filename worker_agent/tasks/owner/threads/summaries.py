@@ -1,4 +1,4 @@
-"""Store the summaries of threads, and start the task that writes them. Pure.
+"""Store the summaries of threads, and start the task that writes them. No I/O.
 
 A summary is written from a history that was read some time ago, so the owner checks that it still fits. One that does
 not is dropped. That loses nothing, because the next turn with a long history asks again.

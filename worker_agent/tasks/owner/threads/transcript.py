@@ -1,4 +1,4 @@
-"""Append events to a thread. Pure. Every event is written here, so the head, the totals and deliveries follow each."""
+"""Append events to a thread. All are written here, so the head, the totals and deliveries follow each. No I/O."""
 
 from __future__ import annotations
 

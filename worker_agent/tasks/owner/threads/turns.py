@@ -1,4 +1,4 @@
-"""Record the start and the end of a thread's turns. Pure.
+"""Record the start and the end of a thread's turns. No I/O.
 
 A thread's head lists a turn from the write that accepts its task until the write that ends that task.
 """

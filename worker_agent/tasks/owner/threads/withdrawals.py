@@ -1,4 +1,4 @@
-"""Withdraw the approvals that a later message has overtaken. Pure.
+"""Withdraw the approvals that a later message has overtaken. No I/O.
 
 A user who is asked to approve a payment of 500, and writes "make it 50", must not be left with two open approvals. So a
 message withdraws the questions that were asked before it. One that precedes the question may just say "thanks", so it

@@ -1,4 +1,4 @@
-"""Decide one pool's size. Pure: the leader and the simulation run this same code.
+"""Decide one pool's size. No I/O: the leader and the simulation run this same code.
 
 Each round, the first step that applies decides:
 

@@ -1,4 +1,4 @@
-"""Stop a scaling rule from adding instances that do not help, for example because of a shared bottleneck. Pure.
+"""Stop a scaling rule from adding instances that do not help, for example because of a shared bottleneck. No I/O.
 
 A *trial* compares the pool with a baseline from before a rule's scale-out. Once the pool has grown by the factor
 GROWTH_MIN, the rule may add more instances only if one of these is true:

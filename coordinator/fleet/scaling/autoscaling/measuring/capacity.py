@@ -1,4 +1,4 @@
-"""Measure how many tasks fill one instance of an elastic pool, whose app does not set a slot count. Pure.
+"""Measure how many tasks fill one instance of an elastic pool, whose app does not set a slot count. No I/O.
 
 Such a pool runs out of CPU time, threads or memory long before its slots. If 60 tasks use half of an instance, its
 *capacity* is 120. That converts tasks to instances where load.py has no utilization to go by: for a forecast, for an

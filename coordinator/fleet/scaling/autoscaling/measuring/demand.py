@@ -1,4 +1,4 @@
-"""Estimate a pool's demand, in slots, from its metrics. Pure."""
+"""Estimate a pool's demand, in slots, from its metrics. No I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Square-root staffing: keep spare slots for the bursts that arrive faster than an instance starts. Pure.
+"""Square-root staffing: keep spare slots for the bursts that arrive faster than an instance starts. No I/O.
 
     slots = mean demand + DEVIATIONS * sqrt(variance) * lead / (lead + SLA)
 

@@ -1,4 +1,4 @@
-"""Measure how many instances the load of an elastic pool fills. Pure.
+"""Measure how many instances the load of an elastic pool fills. No I/O.
 
 Utilization says how many instances the tasks use, but not how many they need. It ends at 100 %, and it stays there
 while a backlog is cleared. So it is corrected by the work that is left undone, or is being caught up on:

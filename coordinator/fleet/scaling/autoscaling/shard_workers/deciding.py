@@ -1,4 +1,4 @@
-"""Decide when to start a worker with shards, when its start has ended, and which worker could be drained. Pure."""
+"""Decide when to start a worker with shards, when its start has ended, and which worker could be drained. No I/O."""
 
 from __future__ import annotations
 

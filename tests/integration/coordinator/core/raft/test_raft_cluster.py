@@ -249,7 +249,7 @@ async def test_an_io_error_stops_one_master_and_loses_nothing(tmp_path: Path) ->
         assert leader._components is not None
         # Nothing is mapped at address 0, so a write there fails with EIO.
         failing = os.open("/proc/self/mem", os.O_RDWR)
-        os.dup2(failing, leader._components.journal._descriptor)
+        os.dup2(failing, leader._components.raft_log._descriptor)
         os.close(failing)
         with pytest.raises(OutcomeUnknown):
             await leader.propose(command("doubtful"))

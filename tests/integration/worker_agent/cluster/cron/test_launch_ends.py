@@ -26,12 +26,12 @@ from tests.integration.worker_agent.cluster.cron.test_launcher import (
 from tests.integration.worker_agent.cluster.cron.test_launcher_stops import known, stop_of
 from tests.support.faults.small_disk import fill, small_disk
 from tests.support.waiting import WAIT_S
-from worker_agent.cluster.cron import launch_log as journal
+from worker_agent.cluster.cron import launch_log
 from worker_agent.cluster.cron import results as launch_ends
 from worker_agent.cluster.cron.command import token_of
 
 BUSY = session_pb2.LAUNCH_DECLINE_BUSY
-FULL = "cannot write the launch journal: No space left on device"
+FULL = "cannot write the launch log: No space left on device"
 
 
 class Disk:
@@ -120,14 +120,14 @@ async def test_hung_disk_declines_launches_and_loses_no_result(
     first = script(f"import os,time\nwhile not os.path.exists({str(gate)!r}): time.sleep(0.01)", at=1)
     await desk.launcher.launch(first)
     await desk.running(first)
-    monkeypatch.setattr(journal, "WRITE_S_MAX", 0.2)
+    monkeypatch.setattr(launch_log, "WRITE_S_MAX", 0.2)
     disk.may_go_on.clear()
     declined = [script(f"open({str(witness)!r}, 'w')", at=at) for at in (2, 3)]
     for order in declined:
         await desk.launcher.launch(order)
         answer = await desk.final(order)
         assert has_declined(answer, BUSY)
-        assert answer.reason == "cannot write the launch journal: write timed out"
+        assert answer.reason == "cannot write the launch log: write timed out"
     gate.touch()
     assert (await desk.final(first)).state == SUCCEEDED
 
@@ -144,7 +144,7 @@ async def test_hung_disk_declines_launches_and_loses_no_result(
     await asyncio.wait_for(desk.launcher.stop(), WAIT_S)
     assert has_declined(await desk.final(last), BUSY)
     disk.may_go_on.set()
-    await asyncio.to_thread(desk.launcher._require_journal().close)
+    await asyncio.to_thread(desk.launcher._require_launch_log().close)
     assert not witness.exists()
 
 
@@ -186,7 +186,7 @@ async def test_an_agent_starts_on_a_full_disk(tmp_path: Path, disk: Disk) -> Non
     again = Desk(tmp_path / "data")
     await again.launcher.start()
     assert again.launcher.pending_reports() == [result]
-    assert [path.name for path in again.directory.iterdir()] == [journal.FILE_NAME], "it took the last room"
+    assert [path.name for path in again.directory.iterdir()] == [launch_log.FILE_NAME], "it took the last room"
     await again.launcher.launch(second)
     assert (await again.final(second)).reason == FULL
     disk.is_full = False
@@ -267,7 +267,7 @@ async def test_launches_are_declined_on_a_real_full_disk(tmp_path: Path, monkeyp
         desk = Desk(data, replace(SETTINGS, stop_grace_s=0.1))
         await desk.launcher.start()
         ballast = fill(data)
-        # What is left of the journal's last block takes some notes.
+        # What is left of the launch log's last block takes some notes.
         for at in range(1, 200):
             order = order_of("true", at=at)
             await desk.launcher.launch(order)

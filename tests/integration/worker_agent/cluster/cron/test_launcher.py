@@ -30,7 +30,7 @@ from worker_agent.cluster.cron.launch_log import (
     Begin,
     CommitQueue,
     Finish,
-    LaunchJournal,
+    LaunchLog,
 )
 from worker_agent.cluster.cron.launcher import REPORTED_OUTPUT_BYTES, Launcher
 from worker_agent.cluster.cron.run_python import is_well_formed
@@ -440,9 +440,9 @@ async def test_a_run_that_outlives_its_agent_is_ended_and_never_started_again(tm
     """What an agent that died left running is killed by the next one, which does not repeat it, and says so."""
     order = script("import time; time.sleep(600)")
     token = token_of(order.launch)
-    journal = await asyncio.to_thread(LaunchJournal, tmp_path)
-    await asyncio.to_thread(journal.write, [Begin(token, "run-of-a-dead-agent")])
-    journal.close()
+    launch_log = await asyncio.to_thread(LaunchLog, tmp_path)
+    await asyncio.to_thread(launch_log.write, [Begin(token, "run-of-a-dead-agent")])
+    launch_log.close()
     process = await RunProcess.start(order.spec.command, dict(os.environ), "run-of-a-dead-agent", Nowhere())
     async with asyncio.timeout(WAIT_S):  # Its environment can be read a moment after it was started.
         while not await asyncio.to_thread(find_runs, {"run-of-a-dead-agent"}):
@@ -493,7 +493,7 @@ def has_declined(report: session_pb2.LaunchReport, decline: session_pb2.LaunchDe
 
 async def test_dispatch_over_the_limit_is_declined_at_once(tmp_path: Path) -> None:
     """Without a free slot an order is declined and never starts, in this process or the next; other orders go on."""
-    desk = Desk(tmp_path / "journal", replace(SETTINGS, launches_max=1))
+    desk = Desk(tmp_path / "launch_log", replace(SETTINGS, launches_max=1))
     await desk.launcher.start()
     assert desk.launcher.slots_free == 1
     gate, witness = tmp_path / "gate", tmp_path / "witness"
@@ -514,7 +514,7 @@ async def test_dispatch_over_the_limit_is_declined_at_once(tmp_path: Path) -> No
     await desk.launcher.launch(script("print('third')", at=3))
     assert (await desk.final(script("", at=3))).state == SUCCEEDED
     await desk.launcher.stop()
-    again = Desk(tmp_path / "journal")
+    again = Desk(tmp_path / "launch_log")
     await again.launcher.start()
     assert answer in again.launcher.pending_reports()
     await again.launcher.launch(second)
@@ -556,47 +556,47 @@ async def test_run_of_a_deleted_job_is_logged_once(desk: Desk, caplog: pytest.Lo
     assert desk.launcher.pending_reports() == desk.launcher.known_launches() == []
 
 
-# The journal
+# The launch log
 
 
 def test_the_journal_drops_a_torn_tail(tmp_path: Path) -> None:
     """A last line that was cut short announced nothing that had happened, and is dropped."""
-    journal = LaunchJournal(tmp_path)
-    journal.write([Begin("a/1/1", "r1")])
-    journal.close()
+    launch_log = LaunchLog(tmp_path)
+    launch_log.write([Begin("a/1/1", "r1")])
+    launch_log.close()
     with (tmp_path / FILE_NAME).open("ab") as file:
         file.write(b'{"token":"a/2/1","ru')
-    journal = LaunchJournal(tmp_path)
-    assert [entry.token for entry in journal.unfinished()] == ["a/1/1"]
-    assert journal.get("a/2/1") is None
-    journal.close()
+    launch_log = LaunchLog(tmp_path)
+    assert [entry.token for entry in launch_log.unfinished()] == ["a/1/1"]
+    assert launch_log.get("a/2/1") is None
+    launch_log.close()
 
 
 @pytest.mark.parametrize("line", [b"{}", b"no json", b'{"token":"b/1/1","report":"%%"}', b'{"token":"x","report":""}'])
 def test_the_journal_refuses_corruption(tmp_path: Path, line: bytes) -> None:
     """A complete line that cannot be read stops the agent, with the file and the line."""
-    journal = LaunchJournal(tmp_path)
-    journal.write([Begin("b/1/1", "r1")])
-    journal.close()
+    launch_log = LaunchLog(tmp_path)
+    launch_log.write([Begin("b/1/1", "r1")])
+    launch_log.close()
     with (tmp_path / FILE_NAME).open("ab") as file:
         file.write(line + b"\n")
     with pytest.raises(CorruptData, match=r"launches\.jsonl, line 2"):
-        LaunchJournal(tmp_path)
+        LaunchLog(tmp_path)
 
 
 def test_the_journal_stays_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Old launches that have ended and were acked are forgotten, results without an ack up to a limit."""
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
-    journal = LaunchJournal(tmp_path)
-    journal.write([Begin("running", "r")])
+    launch_log = LaunchLog(tmp_path)
+    launch_log.write([Begin("running", "r")])
     for number in range(3 * TOKENS_KEPT):
         token = f"t/{number}/1"
-        journal.write([Begin(token, "r")])
-        journal.write([Finish(token, session_pb2.LaunchReport(job_id="t", scheduled_at_unix_ms=number, attempt=1))])
+        launch_log.write([Begin(token, "r")])
+        launch_log.write([Finish(token, session_pb2.LaunchReport(job_id="t", scheduled_at_unix_ms=number, attempt=1))])
         if number < 2 * TOKENS_KEPT:
-            journal.write([Ack(token)])
-    journal.close()
-    reopened = LaunchJournal(tmp_path)
+            launch_log.write([Ack(token)])
+    launch_log.close()
+    reopened = LaunchLog(tmp_path)
     assert [entry.token for entry in reopened.unfinished()] == ["running"]
     assert len(reopened.unacked()) <= REPORTS_KEPT
     assert reopened.get("t/0/1") is None
@@ -609,32 +609,32 @@ def test_journal_writes_no_records_for_a_dropped_launch(tmp_path: Path, monkeypa
     """A file in which a token ends or is acked that never began there could not be read."""
     monkeypatch.setattr(launch_journal, "TOKENS_KEPT", 2)
     monkeypatch.setattr(launch_journal, "LINES_MAX", 8)
-    journal = LaunchJournal(tmp_path)
+    launch_log = LaunchLog(tmp_path)
     tokens = [f"a/{number}/1" for number in range(10)]
     for token in tokens:
-        journal.write([Begin(token, "r")])
-        assert journal.mark_acked(token), "its receipt waits to be written"
-    assert journal.get(tokens[0]) is None
-    journal.write([Finish(tokens[0], session_pb2.LaunchReport(job_id="a", attempt=1, state=SUCCEEDED))])
+        launch_log.write([Begin(token, "r")])
+        assert launch_log.mark_acked(token), "its receipt waits to be written"
+    assert launch_log.get(tokens[0]) is None
+    launch_log.write([Finish(tokens[0], session_pb2.LaunchReport(job_id="a", attempt=1, state=SUCCEEDED))])
     for token in tokens:
-        journal.write([Ack(token)])
-    journal.close()
-    LaunchJournal(tmp_path).close()
+        launch_log.write([Ack(token)])
+    launch_log.close()
+    LaunchLog(tmp_path).close()
 
 
 def test_journal_drops_output_after_the_ack(tmp_path: Path) -> None:
     """What the masters have is not carried along: neither in memory nor in the file that is written anew."""
-    journal = LaunchJournal(tmp_path)
+    launch_log = LaunchLog(tmp_path)
     report = session_pb2.LaunchReport(job_id="a", scheduled_at_unix_ms=1, attempt=1, state=SUCCEEDED, output=b"x" * 999)
-    journal.write([Begin("a/1/1", "r1")])
-    journal.write([Finish("a/1/1", report)])
-    journal.write([Ack("a/1/1")])
-    journal.close()
-    LaunchJournal(tmp_path).close()
+    launch_log.write([Begin("a/1/1", "r1")])
+    launch_log.write([Finish("a/1/1", report)])
+    launch_log.write([Ack("a/1/1")])
+    launch_log.close()
+    LaunchLog(tmp_path).close()
     assert (tmp_path / FILE_NAME).stat().st_size < 400
-    journal = LaunchJournal(tmp_path)
-    entry = journal.get("a/1/1")
-    journal.close()
+    launch_log = LaunchLog(tmp_path)
+    entry = launch_log.get("a/1/1")
+    launch_log.close()
     assert entry is not None
     assert entry.report is not None
     assert (entry.report.state, entry.report.output) == (SUCCEEDED, b"")
@@ -643,8 +643,8 @@ def test_journal_drops_output_after_the_ack(tmp_path: Path) -> None:
 
 async def test_launches_that_begin_together_share_a_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """While one sync runs, all changes that come wait for the next one together; each is on disk before it returns."""
-    journal = LaunchJournal(tmp_path)
-    commits = CommitQueue(journal)
+    launch_log = LaunchLog(tmp_path)
+    commits = CommitQueue(launch_log)
     syncs: list[int] = []
     fsync = os.fsync
 
@@ -661,15 +661,15 @@ async def test_launches_that_begin_together_share_a_sync(tmp_path: Path, monkeyp
     assert all(await asyncio.gather(*(begin(number) for number in range(100))))
     assert len(syncs) == 1
     commits.mark_acked("t/0/1")
-    assert len(journal.unfinished()) == 99
+    assert len(launch_log.unfinished()) == 99
     await commits.close()
     assert len(syncs) == 1
 
 
 async def test_failed_journal_write_has_no_effect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a failed write the token has not begun, and the file is whole again with the next write."""
-    journal = LaunchJournal(tmp_path)
-    commits = CommitQueue(journal)
+    launch_log = LaunchLog(tmp_path)
+    commits = CommitQueue(launch_log)
     await commits.commit(Begin("a/1/1", "r1"))
 
     def refuse(descriptor: int) -> None:
@@ -679,10 +679,10 @@ async def test_failed_journal_write_has_no_effect(tmp_path: Path, monkeypatch: p
         patch.setattr(os, "fsync", refuse)
         with pytest.raises(OSError, match="No space left"):
             await commits.commit(Begin("a/2/1", "r2"))
-    assert journal.get("a/2/1") is None
+    assert launch_log.get("a/2/1") is None
     await commits.commit(Begin("a/3/1", "r3"))
     await commits.close()
-    reopened = LaunchJournal(tmp_path)
+    reopened = LaunchLog(tmp_path)
     assert [entry.token for entry in reopened.unfinished()] == ["a/1/1", "a/3/1"]
     reopened.close()
 

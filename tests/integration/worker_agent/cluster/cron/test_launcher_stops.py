@@ -23,7 +23,7 @@ from tests.integration.worker_agent.cluster.cron.test_launcher import (
 )
 from tests.support.waiting import WAIT_S, eventually
 from worker_agent.cluster.cron.command import key_of, token_of
-from worker_agent.cluster.cron.launch_log import Begin, LaunchJournal
+from worker_agent.cluster.cron.launch_log import Begin, LaunchLog
 from worker_agent.cluster.cron.launcher import Launcher
 from worker_agent.cluster.cron.results import NEVER_RAN
 from worker_agent.common.process import finder
@@ -422,9 +422,9 @@ async def test_launcher_failure_makes_the_run_lost(desk: Desk, monkeypatch: pyte
 async def test_persisted_decline_survives_a_crash_before_the_reply(tmp_path: Path) -> None:
     """A token that is noted as one that never starts, without the answer, is declined again when it is ordered."""
     order = script("print('never')")
-    journal = LaunchJournal(tmp_path)
-    journal.write([Begin(token_of(order.launch), NEVER_RAN)])
-    journal.close()
+    launch_log = LaunchLog(tmp_path)
+    launch_log.write([Begin(token_of(order.launch), NEVER_RAN)])
+    launch_log.close()
     desk = Desk(tmp_path)
     await desk.launcher.start()
     await desk.launcher.launch(order)

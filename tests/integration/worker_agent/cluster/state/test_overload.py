@@ -13,14 +13,14 @@ from coordinator.common.rpc.state import windows
 from coordinator.common.rpc.state.types import Put, Write, Written, response_of
 from tests.integration.worker_agent.cluster.state.test_service import get, one_worker, put, scope
 from tests.support.fakes.cluster import cluster, one_shard, promote, two_replicas
-from worker_agent.cluster.state import load_shedding as admission
+from worker_agent.cluster.state import load_shedding
 from worker_agent.cluster.state.load_shedding import Admission
 from worker_agent.cluster.state.operations import Operations, Outcome
 
 
 async def test_excess_writes_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     """The rejection has a retry hint and is counted. Reads and other shards are unaffected."""
-    monkeypatch.setattr(admission, "WRITES_MAX", 5)
+    monkeypatch.setattr(load_shedding, "WRITES_MAX", 5)
     async with one_worker() as (shard, worker):
         shard.is_held = True
         for _ in range(5):
@@ -44,9 +44,9 @@ async def test_expired_write_is_not_started() -> None:
 
 async def test_clients_share_one_time_slice(monkeypatch: pytest.MonkeyPatch) -> None:
     """Other work overtakes queued requests. Batches and calls without time to wait are rejected first."""
-    monkeypatch.setattr(admission, "TIME_SLICE_S", 0.0)
+    monkeypatch.setattr(load_shedding, "TIME_SLICE_S", 0.0)
     limits = Admission()
-    requests = [asyncio.create_task(limits.wait_for_slice()) for _ in range(admission.QUEUED_MAX // 2)]
+    requests = [asyncio.create_task(limits.wait_for_slice()) for _ in range(load_shedding.QUEUED_MAX // 2)]
     await requests[3]
     assert not requests[10].done()
     limits.admit_call(math.inf)
@@ -60,7 +60,7 @@ async def test_clients_share_one_time_slice(monkeypatch: pytest.MonkeyPatch) -> 
 
 async def test_client_retries_rejected_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Single and batched writes all succeed exactly once on a worker that takes only a few at a time."""
-    monkeypatch.setattr(admission, "WRITES_MAX", 4)
+    monkeypatch.setattr(load_shedding, "WRITES_MAX", 4)
     async with cluster(one_shard()) as played:
         await asyncio.gather(*(played.client.put(f"u{number}", "a", b"") for number in range(8)))
         results = await played.client.execute([Write(f"u{number}", [Put("b", b"")]) for number in range(8)])

@@ -91,34 +91,34 @@ def test_the_journal_is_never_synced(tmp_path: Path, monkeypatch: pytest.MonkeyP
     synced: list[int] = []
     monkeypatch.setattr(os, "fsync", synced.append)
     monkeypatch.setattr(os, "fdatasync", synced.append, raising=False)
-    journal = FileJournal(str(tmp_path / "journal"))
-    monkeypatch.setattr(journal, "flush", lambda: synced.append(0))
-    journal.add(b"command", 1, 1)
-    journal.setCurrentTerm(2, "m2")
-    journal.onOneSecondTimer()
+    raft_log = FileJournal(str(tmp_path / "journal"))
+    monkeypatch.setattr(raft_log, "flush", lambda: synced.append(0))
+    raft_log.add(b"command", 1, 1)
+    raft_log.setCurrentTerm(2, "m2")
+    raft_log.onOneSecondTimer()
     assert synced == []
-    journal._destroy()
+    raft_log._destroy()
 
 
 def test_the_journal_has_no_checksums(tmp_path: Path) -> None:
     """A corrupted entry is read back as a different command."""
     path = tmp_path / "journal"
-    journal = FileJournal(str(path))
-    journal.add(b"give 1", 1, 1)
-    journal._destroy()
+    raft_log = FileJournal(str(path))
+    raft_log.add(b"give 1", 1, 1)
+    raft_log._destroy()
     path.write_bytes(path.read_bytes().replace(b"give 1", b"give 9"))
-    journal = FileJournal(str(path))
-    assert journal[0] == (b"give 9", 1, 1)
-    journal._destroy()
+    raft_log = FileJournal(str(path))
+    assert raft_log[0] == (b"give 9", 1, 1)
+    raft_log._destroy()
 
 
 def test_a_kill_in_the_middle_of_a_compaction_loses_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Compaction rewrites the remaining entries in place, so a kill loses those not yet rewritten."""
     path = tmp_path / "journal"
-    journal = FileJournal(str(path))
+    raft_log = FileJournal(str(path))
     for index in range(1, 51):
-        journal.add(b"command", index, 1)
-    real_add = journal.add
+        raft_log.add(b"command", index, 1)
+    real_add = raft_log.add
     written: list[object] = []
 
     def add(*entry: Any) -> None:
@@ -127,13 +127,13 @@ def test_a_kill_in_the_middle_of_a_compaction_loses_the_log(tmp_path: Path, monk
         written.append(entry)
         real_add(*entry)
 
-    monkeypatch.setattr(journal, "add", add)
+    monkeypatch.setattr(raft_log, "add", add)
     with pytest.raises(KeyboardInterrupt):
-        journal.deleteEntriesTo(10)
-    journal._destroy()
-    journal = FileJournal(str(path))
-    assert len(journal) == 3, "of 40 that were to stay"
-    journal._destroy()
+        raft_log.deleteEntriesTo(10)
+    raft_log._destroy()
+    raft_log = FileJournal(str(path))
+    assert len(raft_log) == 3, "of 40 that were to stay"
+    raft_log._destroy()
 
 
 def test_an_append_that_overlaps_truncates_the_log(monkeypatch: pytest.MonkeyPatch) -> None:

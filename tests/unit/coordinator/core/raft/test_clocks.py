@@ -31,8 +31,8 @@ class Side:
     def now_s(self) -> float:
         return self.clock.monotonic()
 
-    def stamp(self, to_id: str, *, relay_all: bool = False) -> peer_pb2.ClockReading:
-        return self.clocks.stamp(to_id, self.now_s, relay_all=relay_all)
+    def stamp(self, to_id: str, *, gossip_all: bool = False) -> peer_pb2.ClockReading:
+        return self.clocks.stamp(to_id, self.now_s, gossip_all=gossip_all)
 
     def receive(self, from_id: str, reading: peer_pb2.ClockReading) -> None:
         self.clocks.receive(from_id, reading, self.now_s)
@@ -53,7 +53,7 @@ def exchange(one: Side, one_id: str, other: Side, other_id: str, delay_s: float 
         (other, other_id, one, one_id),
         (one, one_id, other, other_id),
     ):
-        reading = sender.stamp(receiver_id, relay_all=True)
+        reading = sender.stamp(receiver_id, gossip_all=True)
         advance(delay_s, one, other)
         receiver.receive(sender_id, reading)
 
@@ -102,8 +102,8 @@ def test_samples_expire() -> None:
     assert one.clocks.status(one.now_s) == ClockStatus()
 
 
-def test_clock_samples_are_relayed() -> None:
-    """The leader relays one follower's clock to another; direct samples take precedence over relayed ones."""
+def test_clock_samples_are_gossiped() -> None:
+    """The leader gossips one follower's clock to another; direct samples take precedence over gossiped ones."""
     leader, two, three = Side(), Side(1.0), Side(-4.0)
     exchange(leader, "m1", three, "m3")
     advance(0.02, two)
@@ -116,7 +116,7 @@ def test_clock_samples_are_relayed() -> None:
     own_word = two.offset("m3")
     assert own_word.uncertainty_s < found.uncertainty_s
     leader.clocks.observe("m3", Interval(0.0, 1e9), leader.now_s)
-    two.receive("m1", leader.stamp("m2", relay_all=True))
+    two.receive("m1", leader.stamp("m2", gossip_all=True))
     assert two.offset("m3") == own_word
 
 
@@ -141,8 +141,8 @@ def test_implausible_readings_are_ignored(echo_us: int) -> None:
     assert side.stamp("m2").held_us == 0
 
 
-def test_extreme_clock_readings_can_be_relayed() -> None:
-    """Extreme values, direct or relayed, are stamped, sent and evaluated without error."""
+def test_extreme_clock_readings_can_be_gossiped() -> None:
+    """Extreme values, direct or gossiped, are stamped, sent and evaluated without error."""
     side = Side()
     for _ in range(3):
         echo = side.stamp("m2").sent_at_us
@@ -150,7 +150,7 @@ def test_extreme_clock_readings_can_be_relayed() -> None:
         reading.others.add(id="m3", offset_us=2**63 - 1, uncertainty_us=2**64 - 1)
         side.receive("m2", reading)
         message = {"type": "pre_vote", "term": 1, "last_log_index": 1, "last_log_term": 0}
-        stamped = message | {"clock": side.stamp("m1", relay_all=True)}
+        stamped = message | {"clock": side.stamp("m1", gossip_all=True)}
         assert to_message(parse(pack(to_frame(stamped))[4:])) == stamped
     assert side.clocks.status(side.now_s).known == 3
 

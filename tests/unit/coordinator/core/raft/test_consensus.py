@@ -322,8 +322,8 @@ def test_log_without_its_snapshot_refuses_to_start(tmp_path: Path) -> None:
         net.stop("m1")
         for path in (tmp_path / "m1").glob("journal-*.log"):
             path.unlink()
-        with closing(RaftLog(tmp_path / "m1", "test/m1")) as journal:
-            journal.align((b"\x01", 49, 3), (b"\x01", 50, 3))
+        with closing(RaftLog(tmp_path / "m1", "test/m1")) as raft_log:
+            raft_log.align((b"\x01", 49, 3), (b"\x01", 50, 3))
         with pytest.raises(CorruptData, match="no snapshot"):
             net.start("m1")
 

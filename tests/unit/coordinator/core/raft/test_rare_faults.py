@@ -35,7 +35,7 @@ from tests.unit.coordinator.core.raft.test_snapshot import make_store, snapshot_
 
 
 def record(index: int, payload: bytes = b"\x00command") -> bytes:
-    """Return a journal record with a valid checksum."""
+    """Return a log record with a valid checksum."""
     checked = RECORD_HEADER.pack(0, len(payload), index, 1)[4:] + payload
     return zlib.crc32(checked).to_bytes(4, "big") + checked
 
@@ -47,8 +47,8 @@ def test_a_segment_that_a_crash_left_empty_is_removed(tmp_path: Path) -> None:
     fill(tmp_path, 20)
     unfinished = tmp_path / segment_name(21)
     unfinished.touch()
-    with closing(open_journal(tmp_path)) as journal:
-        assert journal[:] == list(entries(1, 20))
+    with closing(open_journal(tmp_path)) as raft_log:
+        assert raft_log[:] == list(entries(1, 20))
     assert not unfinished.exists()
 
 
@@ -124,8 +124,8 @@ def test_a_large_log_is_compacted_before_it_has_many_entries(tmp_path: Path, mon
 
 def test_entries_with_a_gap_are_a_protocol_violation(tmp_path: Path) -> None:
     message = {"term": 1, "prevLogIdx": 1, "entries": [(NO_OP, 3, 1)]}
-    with closing(open_journal(tmp_path)) as journal, pytest.raises(ProtocolViolation, match="expected 2"):
-        adjust_append(message, journal, commit_index=1, leader_id="m2")
+    with closing(open_journal(tmp_path)) as raft_log, pytest.raises(ProtocolViolation, match="expected 2"):
+        adjust_append(message, raft_log, commit_index=1, leader_id="m2")
 
 
 def test_an_entry_of_an_unknown_type_is_neither_forwarded_nor_applied(tmp_path: Path) -> None:

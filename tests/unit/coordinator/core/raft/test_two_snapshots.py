@@ -8,7 +8,7 @@ import pytest
 
 from coordinator.common.config.settings import RaftSettings
 from coordinator.common.model.errors import CorruptData
-from coordinator.core.raft.storage import log as journal
+from coordinator.core.raft.storage import log as log_module
 from tests.support.raft.machine import applied
 from tests.support.raft.network import InlineExecutor, Network, network
 from tests.unit.coordinator.core.raft.test_snapshot import LateExecutor
@@ -19,7 +19,7 @@ SETTINGS = RaftSettings(snapshot_entries=15)
 @pytest.fixture(autouse=True)
 def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use small segments, so that compaction is visible on disk."""
-    monkeypatch.setattr(journal.RaftLog.__init__, "__defaults__", (400,))
+    monkeypatch.setattr(log_module.RaftLog.__init__, "__defaults__", (400,))
 
 
 def commit_many(net: Network, leader: str, count: int, name: str) -> None:
@@ -38,7 +38,7 @@ def test_the_disk_keeps_the_log_after_the_older_snapshot(tmp_path: Path) -> None
         store = net.masters[leader]._snapshots
         first = min(int(path.stem.split("-")[1]) for path in (tmp_path / leader).glob("journal-*.log"))
         assert store.needed_from - 10 <= first <= store.needed_from < store.stats.index - 10
-        assert net.masters[leader]._journal[0][1] == store.stats.index - 1
+        assert net.masters[leader]._raft_log[0][1] == store.stats.index - 1
 
 
 @pytest.mark.parametrize("corruption", ["flip", "cut", "gone"])

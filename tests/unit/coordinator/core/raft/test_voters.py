@@ -272,8 +272,8 @@ def test_a_disk_gives_no_vote_in_the_term_of_its_admission(tmp_path: Path) -> No
         lost = others(net, leader)[0]
         fleet_.lose_disk(lost)
         fleet_.replace(lost)
-        journal = net.masters[lost]._journal
-        assert (journal.getCurrentTerm(), journal.getVotedForNodeId()) == (net.masters[leader].term, lost)
+        raft_log = net.masters[lost]._raft_log
+        assert (raft_log.getCurrentTerm(), raft_log.getVotedForNodeId()) == (net.masters[leader].term, lost)
 
 
 def test_the_replaced_disk_is_ignored(tmp_path: Path) -> None:
@@ -357,7 +357,7 @@ def test_learner_is_admitted_through_a_snapshot(tmp_path: Path) -> None:
         for number in range(5):
             net.commit(leader, f"c{number}")
         net.masters[leader]._engine.forceLogCompaction()
-        net.run(lambda: net.masters[leader]._journal[0][1] > 5)
+        net.run(lambda: net.masters[leader]._raft_log[0][1] > 5)
         fleet_.start(lost)
         fleet_.run(lambda: net.masters[lost].role == "follower")
         assert applied(net.masters[lost].state)[-1] == "c4"
@@ -367,12 +367,12 @@ def test_the_log_is_read_again_after_truncation(tmp_path: Path) -> None:
     """An admission that a new leader overwrites is forgotten with its entry."""
     with fleet(tmp_path) as fleet_:
         master = fleet_.net.masters["m1"]
-        journal, voters = master._journal, master.voters
+        raft_log, voters = master._raft_log, master.voters
         admit = command_pb2.Command(admit_master=command_pb2.AdmitMaster(master_id="m2", disk_id="new"))
-        last = journal[-1][1]
-        journal.add(stamp(admit.SerializeToString(), WallMs(1)), last + 1, 1)
+        last = raft_log[-1][1]
+        raft_log.add(stamp(admit.SerializeToString(), WallMs(1)), last + 1, 1)
         assert voters.disk_for("m2") == "new"
-        journal.add(NO_OP, last + 1, 2)
+        raft_log.add(NO_OP, last + 1, 2)
         assert voters.disk_for("m2") == ""
 
 

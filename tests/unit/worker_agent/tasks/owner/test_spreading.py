@@ -10,10 +10,10 @@ pytestmark = pytest.mark.usefixtures("virtual_time")
 PER_S = 50
 
 
-async def waited_s(pacer: Pacer, lane: str) -> float:
+async def waited_s(pacer: Pacer, group: str) -> float:
     loop = asyncio.get_running_loop()
     begun_s = loop.time()
-    await pacer.wait(lane)
+    await pacer.wait(group)
     return loop.time() - begun_s
 
 
