@@ -22,6 +22,7 @@ RECORDS = Path("coordinator/api/records.py")
 CLIENT_MODULES = (
     "coordinator/apps/**/client.py",
     "coordinator/features/**/client.py",
+    "coordinator/fleet/**/client.py",
     "coordinator/common/rpc/admin.py",
 )
 PACKAGE = "coordinator.v1"

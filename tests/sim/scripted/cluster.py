@@ -208,9 +208,9 @@ class ClusterScript(Interpreter):
     def do_masters(self) -> None:
         """Show each master's role, and how much of the newest log it lacks."""
         running = {name: master for name, master in self._world.masters.items() if master.consensus}
-        last_index = max(master.journal[-1][1] for master in running.values())
+        last_index = max(master.raft_log[-1][1] for master in running.values())
         for name, master in running.items():
-            missing = last_index - master.journal[-1][1]
+            missing = last_index - master.raft_log[-1][1]
             self.say(f"{name}: {_role_of(master)}" + (f", entries behind: {missing}" if missing else ""))
 
     def do_shards(self) -> None:

@@ -13,9 +13,10 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from coordinator.common.runtime.local_instances import running_instances
+from coordinator.common.runtime.processes import is_alive
 from coordinator.common.runtime.stopping import is_stopping
 from coordinator.common.runtime.threads import in_thread
-from coordinator.fleet.scaling.provisioning.provisioners.local import is_alive, running_instances
 
 if sys.platform != "win32":  # There, a machine has one worker.
     import fcntl

@@ -13,7 +13,7 @@ import pytest
 from worker_agent.common.protocol.channel import resolved
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.metered_http.receiver import Receiver
-from worker_agent.runtime.llm.metered_http.stream import Relay
+from worker_agent.runtime.llm.metered_http.stream import MeteredStream
 from worker_agent.runtime.llm.providers import KeyOwner
 from worker_agent.runtime.output_ticks import STEADY_TICK_S, TICK_GROWTH_S, TICK_S, TICK_S_MAX, Ticker, start_pacing
 from worker_agent.runtime.replay.calls import Replay
@@ -155,7 +155,7 @@ class BrokenReply(httpx2.AsyncByteStream):
         charge = Mock(
             is_sent_first=True, is_read_to_end=False, is_detached=False, is_over=False, settlement=AsyncMock()
         )
-        Relay(httpx2.Request("POST", URL), response, self.receiver, charge).start(attempt.replay.writer.pace)
+        MeteredStream(httpx2.Request("POST", URL), response, self.receiver, charge).start(attempt.replay.writer.pace)
 
         async def read() -> None:
             async for line in response.aiter_lines():

@@ -47,8 +47,8 @@ async def test_timers_run_between_tasks_that_became_ready_together() -> None:
     assert order == ["work", "timer", "work", "work", "work"]
 
 
-@pytest.mark.parametrize("has_credit", [False, True])
-async def test_a_late_loop_accepts_few_connections(has_credit: bool) -> None:
+@pytest.mark.parametrize("has_exemptions", [False, True])
+async def test_a_late_loop_accepts_few_connections(has_exemptions: bool) -> None:
     """A flood stays in the kernel's backlog while the process is short of CPU time."""
     accepted = list[socket.socket]()
     with ExitStack() as stack:
@@ -57,7 +57,7 @@ async def test_a_late_loop_accepts_few_connections(has_credit: bool) -> None:
         for _ in range(100):
             stack.enter_context(socket.create_connection(listener.getsockname()))
         accepting = accept_forever(
-            listener, lambda each, _: accepted.append(stack.enter_context(each)), 1_600, has_credit=lambda: has_credit
+            listener, lambda each, _: accepted.append(stack.enter_context(each)), 1_600, has_exemptions=lambda: has_exemptions
         )
         task = asyncio.create_task(accepting)
         for _ in range(12):
