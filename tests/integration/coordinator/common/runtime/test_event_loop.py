@@ -57,7 +57,10 @@ async def test_a_late_loop_accepts_few_connections(has_exemptions: bool) -> None
         for _ in range(100):
             stack.enter_context(socket.create_connection(listener.getsockname()))
         accepting = accept_forever(
-            listener, lambda each, _: accepted.append(stack.enter_context(each)), 1_600, has_exemptions=lambda: has_exemptions
+            listener,
+            lambda each, _: accepted.append(stack.enter_context(each)),
+            1_600,
+            has_exemptions=lambda: has_exemptions,
         )
         task = asyncio.create_task(accepting)
         for _ in range(12):
