@@ -323,8 +323,7 @@ class TaskParts:
         metrics.app_error = executor.app_error
         metrics.block_note = executor.block_note
         executor.fill_report(metrics.app_report)
-        if executor.sandboxes.gap:
-            metrics.confinement_gaps.append(executor.sandboxes.gap)
+        metrics.confinement_gaps.extend(executor.sandboxes.gaps)
 
     def _weight_of(self, instance_id: str) -> float:
         credentials = self._context.credentials

@@ -58,18 +58,20 @@ class Sandboxes:
         return self._cgroups.app if self._cgroups else None
 
     @property
-    def gap(self) -> str:
-        """A warning for operators if sandboxes are disabled, cannot start or have only approximate limits, or ""."""
+    def gaps(self) -> list[str]:
+        """Warnings for operators: that sandboxes are disabled or cannot start, and that limits are approximate."""
+        gaps = []
         if not self._settings.enabled:
-            return "the programs of workspaces run without a sandbox, because sandbox.enabled is false"
-        if self._problem:
-            return f"workspaces cannot run programs, because {self._problem}"
+            gaps.append("the programs of workspaces run without a sandbox, because sandbox.enabled is false")
+        elif self._problem:
+            gaps.append(f"workspaces cannot run programs, because {self._problem}")
         if self._cgroup_problem:
-            return (
-                f"the limits of sandboxes are approximate, because no cgroup is delegated ({self._cgroup_problem}); "
-                "for exact limits, run it as a service (`clusterctl serve install`) on a machine with cgroups v2"
+            gaps.append(
+                "the limits of handlers and sandboxes are approximate, because no cgroup is delegated "
+                f"({self._cgroup_problem}); for exact limits, run it as a service (`clusterctl serve install`) "
+                "on a machine with cgroups v2"
             )
-        return ""
+        return gaps
 
     async def probe(self) -> None:
         """Run a test program in a sandbox, and remember why it failed, if it did. Only the first call does so."""

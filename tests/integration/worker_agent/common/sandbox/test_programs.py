@@ -182,7 +182,7 @@ async def test_a_secret_stays_hidden_beneath_a_listed_path_of_a_hidden_one(bubbl
     (keys / "key").write_text("secret")
     settings = SandboxSettings(read_only_paths=(str(tmp_path), str(keys.parent)))
     await (sandboxes := Sandboxes(settings, [str(tmp_path / "private"), str(keys)])).probe()
-    assert sandboxes.gap == ""
+    assert not sandboxes.gaps
 
 
 @pytest.mark.full
