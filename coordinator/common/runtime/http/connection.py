@@ -234,9 +234,11 @@ class HttpConnection(asyncio.Protocol):
         if self._transport is None or self._on_close is None:
             return
         while self._held and self._passed_bytes < self._allowed_bytes and self._resuming is None:
+            # A small body comes with its head. If it waited, a refusal would overtake it and close the connection.
+            is_prompt = self.is_prompt or (self._phase is _Phase.BODY and not self._passed_bytes)
             if self._passed_bytes > SLICE_BYTES and self._has_tiny_chunks():
                 self._resuming = self._loop.create_task(self._resume_tiny_chunks())
-            elif (self.is_prompt and len(self._held) <= SLICE_BYTES) or self._budget.has_time():
+            elif (is_prompt and len(self._held) <= SLICE_BYTES) or self._budget.has_time():
                 self._pass_slice()
             else:
                 self._resuming = self._loop.create_task(self._resume())

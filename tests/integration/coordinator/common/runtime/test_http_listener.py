@@ -194,6 +194,17 @@ async def test_callers_share_a_connection_with_anonymous_ones(port: Port) -> Non
         assert [each[-8:] for each in responses] == [b"4 bytes.", b"2 bytes.", b"0 bytes.", b"1 bytes."]
 
 
+async def test_a_refusal_keeps_its_connection_during_a_flood(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The budget is then used up, and a handler that does not wait for the body must not overtake it."""
+    monkeypatch.setattr("coordinator.common.runtime.loop_budget.BUDGET_S", 0.000_2)
+    streams = [await port.send() for _ in range(CONNECTIONS_MAX // 2)]
+    for _ in range(20):
+        for _reader, writer in streams:
+            writer.write(request("/ignore", body=b"{}"))
+        for stream in streams:
+            assert b"Connection: close" not in await next_response(stream)
+
+
 async def test_an_anonymous_request_inherits_nothing_from_the_one_before(port: Port) -> None:
     """Its large body is not read, and so nothing in that body can be taken for a request."""
     hidden = request("/wait", "mallory")
