@@ -123,7 +123,7 @@ def functional() -> Any:
                 await task(work)(name)
         return {"messages": [AIMessage("paid")]}
 
-    return workflow
+    return workflow.with_config(metadata={"at_most_once": False})
 
 
 def chat_model() -> ChatOpenAI:

@@ -13,7 +13,7 @@ from langgraph.types import RetryPolicy, _interrupt_id
 
 from worker_agent.errors import NonDeterministic, OutcomeUnknown, Throttled
 from worker_agent.integrations.langgraph.permits import Permit, may_repeat
-from worker_agent.integrations.langgraph.questions import Asker, count_to_yes, find_interrupt
+from worker_agent.integrations.langgraph.questions import Asker, find_interrupt, is_yes
 from worker_agent.integrations.langgraph.run import GraphRun
 from worker_agent.integrations.langgraph.tools import approved_calls
 from worker_agent.integrations.langgraph.typed_questions import repeat_if_unanswered
@@ -29,7 +29,9 @@ class NodeRun:
         self._task = task
         self._answers = list(settings[CONFIG_KEY_SCRATCHPAD].resume)
         self._id_of = partial(_interrupt_id, settings["checkpoint_ns"])
-        self.permit = self._find_permit()
+        is_repeatable = may_repeat(task.config.get("metadata"))
+        has_yes = any(is_yes(run, answer, self._id_of(index)) for index, answer in enumerate(self._answers))
+        self.permit = Permit(run, task.id) if has_yes and not is_repeatable and not run.is_probe else None
         is_called = task.path[-1] is True
         self._asker = Asker(
             run,
@@ -39,13 +41,8 @@ class NodeRun:
             answer_count=len(self._answers),
             id_of=self._id_of,
             permit=self.permit,
+            may_repeat=is_repeatable,
         )
-
-    def _find_permit(self) -> Permit | None:
-        answers_to_yes = count_to_yes(self._run, self._answers, self._id_of)
-        if answers_to_yes is None or self._run.is_probe or may_repeat(self._task.config.get("metadata")):
-            return None
-        return Permit(self._run, self._task.id, answers_to_yes=answers_to_yes)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Any]:

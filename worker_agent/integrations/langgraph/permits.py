@@ -4,7 +4,7 @@ LangGraph keeps an answer, and hands it out again whenever it repeats the code t
 before that code starts with a yes, and code that finds its mark does not start: its outcome is unknown. The mark is
 cleared if the code
 
-1. fails before it has got the yes,
+1. fails before it has got an answer,
 2. stops at another question, for whose answer LangGraph must run it again (`Asker` refuses most of these), or
 3. is a node, and journals its work after its last question: it finishes a step or a `@task`, starts a step with
    `at_most_once`, or waits. It is then repeated like any other node, and the journal protects what it has recorded.
@@ -43,14 +43,12 @@ class Permit:
 
     Args:
         owner: Identifies the node or tool call within the run of the graph.
-        answers_to_yes: How many answers it gets up to and including its first yes. It is 0 for a tool call that was
-            approved before it started.
+        is_used: Whether it is a tool call that was approved before it started.
     """
 
-    def __init__(self, run: GraphRun, owner: str, *, answers_to_yes: int) -> None:
-        self.answers_to_yes = answers_to_yes
-        self.is_used = answers_to_yes == 0
-        """Whether the code has got the yes in this attempt, and so may have acted."""
+    def __init__(self, run: GraphRun, owner: str, *, is_used: bool = False) -> None:
+        self.is_used = is_used
+        """Whether the code has got an answer in this attempt, and so may have acted."""
         self._replay = Internals(run.adapter.ctx).replay
         self._mark = f"yes {run.id} {owner}"
         self._is_marked = False

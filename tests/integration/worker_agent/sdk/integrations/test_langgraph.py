@@ -227,7 +227,8 @@ async def test_each_interrupt_gets_its_own_answer(shape: str) -> None:
         return lambda _: {"log": inner.invoke({"log": []})["log"][1:]}
 
     nodes = [asks(*"abc")] if shape == "one node" else list(map(nested if shape == "subgraphs" else asks, "abc"))
-    async with serve(durable(build(*nodes, parallel=shape in ("parallel", "subgraphs")))) as tester:
+    graph = build(*nodes, parallel=shape in ("parallel", "subgraphs"))
+    async with serve(durable(graph.with_config(metadata={"at_most_once": shape != "one node"}))) as tester:
         task_id = await tester.start("turn", user="ann")
         assert sorted(await answer_all(tester, task_id, {"a": None, "b": False, "c": {}}.get)) == ["a", "b", "c"]
         assert await tester.result(task_id) == ["in", ["a", None], ["b", False], ["c", {}]]

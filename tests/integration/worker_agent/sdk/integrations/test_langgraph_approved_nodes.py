@@ -145,11 +145,11 @@ async def test_a_retry_goes_on_if_it_cannot_pay_twice(shape: str, policy: Any) -
 
 async def pay_invoices(action: Callable[[str], Any], answers: list[Any], *, place: str, **metadata: Any) -> None:
     """Ask about three invoices in one node or tool."""
+    schema: Any = Literal["yes", "no", "approve", "reject"] if isinstance(answers[0], str) else bool
 
     def invoices(_: Any = None) -> None:
         for name in "ABC":
-            schema = YES_OR_NO if isinstance(answers[0], str) else bool
-            if interrupt(f"Pay {name}?", response_schema=schema) in (True, "yes"):
+            if interrupt(f"Pay {name}?", response_schema=schema) in (True, "yes", "approve"):
                 action(name)
 
     graph = one_node(invoices, metadata=metadata)
@@ -167,11 +167,11 @@ async def pay_invoices(action: Callable[[str], Any], answers: list[Any], *, plac
         await tester.result(task_id)
 
 
-@pytest.mark.parametrize("answers", [[True, True, False], ["yes", "yes", "no"]])
+@pytest.mark.parametrize("answers", [[True, True, False], ["yes", "yes", "no"], ["approve", "approve", "reject"]])
 @pytest.mark.parametrize("place", ["node", "tool"])
-async def test_a_question_after_a_yes_fails_before_anything_is_repeated(place: str, answers: list[Any]) -> None:
+async def test_a_question_after_an_answer_fails_before_anything_is_repeated(place: str, answers: list[Any]) -> None:
     paid: list[str] = []
-    with pytest.raises(TaskFailed, match=r"interrupt\('Pay B\?'\) after a yes.*@task.*at_most_once"):
+    with pytest.raises(TaskFailed, match=r"interrupt\('Pay B\?'\) after an answer.*@task.*at_most_once"):
         await pay_invoices(paid.append, answers, place=place)
     assert paid == ["A"]
 
@@ -187,14 +187,25 @@ async def test_a_node_that_acts_in_a_task_may_ask_again(place: str, answers: lis
     def pay(name: str) -> None:
         paid.append(name)
 
-    await pay_invoices(lambda name: pay(name).result(), answers, place=place)
+    await pay_invoices(lambda name: pay(name).result(), answers, place=place, at_most_once=False)
     assert paid == list(expected)
 
 
-async def test_a_node_may_ask_again_after_a_no() -> None:
+@pytest.mark.parametrize("place", ["node", "tool"])
+async def test_a_task_does_not_excuse_an_action_beside_it(place: str) -> None:
     paid: list[str] = []
-    await pay_invoices(paid.append, [False, False, True], place="node")
-    assert paid == ["C"]
+
+    @task
+    def send_receipt() -> None:
+        pass
+
+    def pay(name: str) -> None:
+        paid.append(name)
+        send_receipt().result()
+
+    with pytest.raises(TaskFailed, match="after an answer"):
+        await pay_invoices(pay, [True, True, False], place=place)
+    assert paid == ["A"]
 
 
 @pytest.mark.parametrize("place", ["node", "tool"])

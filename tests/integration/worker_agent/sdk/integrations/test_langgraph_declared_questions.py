@@ -118,7 +118,7 @@ async def test_a_loop_validates_a_number() -> None:
             count = interrupt(f"{count} is too few. How many?", response_schema=int)
         return reply(f"{count} tickets")
 
-    async with serve(node) as tester:
+    async with serve(node, at_most_once=False) as tester:
         replies = await say(tester, "Hi", "0", "-1", "seven", "7")
     assert replies[1:3] == ["0 is too few. How many?", "-1 is too few. How many?"]
     assert replies[-1] == "7 tickets"

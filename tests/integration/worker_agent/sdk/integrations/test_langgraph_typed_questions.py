@@ -32,8 +32,8 @@ def asks(schema: Any, *questions: str) -> Any:
     return node
 
 
-def serve(*nodes: Any, parallel: bool = False, guard: Any = None) -> AppTester:
-    graph = durable(build(*nodes, state=MessagesState, parallel=parallel))
+def serve(*nodes: Any, parallel: bool = False, guard: Any = None, **metadata: Any) -> AppTester:
+    graph = durable(build(*nodes, state=MessagesState, parallel=parallel).with_config(metadata=metadata))
     app = App()
 
     @app.task(serial="thread", guard=guard)
@@ -89,7 +89,7 @@ async def test_the_graph_gets_only_the_declared_type(schema: Any, wrong: str, ri
 @pytest.mark.parametrize("is_nested", [False, True])
 async def test_a_wrong_answer_keeps_the_earlier_ones(is_nested: bool) -> None:
     node = asks(int, "A?", "B?")
-    async with serve(build(node, state=MessagesState) if is_nested else node) as tester:
+    async with serve(build(node, state=MessagesState) if is_nested else node, at_most_once=False) as tester:
         assert (await say(tester, "Hi", "x", "1", "x", "2"))[::2] == ["A?", "B?", "1 2"]
 
 
@@ -122,7 +122,7 @@ async def test_a_regenerated_answer_does_not_use_a_yes_again(approval: str) -> N
     payments = []
     nodes = [asks(bool if approval == "button earlier" else Literal["yes", "no"], "Pay?")]
     if approval != "typed":
-        nodes.append(asks(str, "Name?", "Email?"))
+        nodes += [asks(str, "Name?"), asks(str, "Email?")]
     async with serve(*nodes, lambda _: payments.append("paid")) as tester:
         await say(tester, "Hi")
         if approval == "button earlier":
@@ -215,6 +215,8 @@ async def test_a_tool_asks_for_a_number_and_then_for_a_yes(is_approved: bool) ->
         if interrupt(f"Refund {order}?", response_schema=bool):
             paid.append(order)
         return "Refunded."
+
+    refund.metadata = {"at_most_once": False}
 
     @app.task(serial="thread")
     async def chat(message: str) -> Any:

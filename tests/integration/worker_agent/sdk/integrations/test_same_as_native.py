@@ -211,7 +211,7 @@ def test_an_outage_and_the_handlers_own_step_are_still_retried(
 
 def test_a_second_question_fails_where_langgraph_would_pay_twice(cluster: LocalCluster, model: ScriptedModel) -> None:
     job = unique_name("job")
-    with pytest.raises(TaskFailed, match="after a yes"):
+    with pytest.raises(TaskFailed, match="after an answer"):
         post_and_approve(cluster.client(), "go", job=job, pattern="langgraph.invoices")
     assert model.visits(job) == {"first": 1}
 
