@@ -77,6 +77,10 @@ class RunnerCall:
         """Whether a guardrail might reject the current agent's reply."""
         return any(each.input_guardrails or each.output_guardrails for each in (self.agent, self.config) if each)
 
+    async def keeps_draft(self) -> bool:
+        """Return whether the reply stays a draft until its guardrails have passed, so that it can be discarded."""
+        return self.is_guarded and await self.ctx.patched("discard blocked replies")
+
     @property
     def emits_text(self) -> bool:
         """Whether the current agent's text is emitted. By default it is not if a guardrail might reject it."""

@@ -140,7 +140,7 @@ class StreamedRun:
             if current.transcript or current.source:
                 await self._end_silence(current)
         except (agents.InputGuardrailTripwireTriggered, agents.OutputGuardrailTripwireTriggered) as error:
-            if current.transcript and (current.emits_text or has_reader):
+            if current.transcript and (current.emits_text or has_reader) and await current.keeps_draft():
                 await Adapter(self._ctx).show("discard reply", None, [message_entry(is_reset=True)])
             # A private run may have any other input.
             if current.transcript and isinstance(error, agents.InputGuardrailTripwireTriggered):
@@ -219,7 +219,7 @@ class StreamedRun:
 
     async def _store_end(self, current: RunnerCall) -> None:
         if current.transcript:
-            if current.emits_text and current.is_guarded:
+            if current.emits_text and await current.keeps_draft():
                 await current.transcript.add_message([])
             await current.transcript.add_results(results_of(self._result.to_input_list()))
         turn = current.turn
