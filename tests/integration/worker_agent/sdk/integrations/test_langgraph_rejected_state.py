@@ -87,13 +87,15 @@ async def test_only_the_rejected_field_is_undone(messages: list[str], is_last_no
         assert (await say(tester, "hi", serial=serial))[0] == amount
 
 
-async def test_a_stricter_model_does_not_erase_older_state() -> None:
+@pytest.mark.parametrize("messages", [["five"], ["five", "hi"]])
+async def test_a_stricter_model_does_not_erase_what_was_valid(messages: list[str]) -> None:
     schema = Order
     async with serve(lambda: build(pay, write, state=schema), serial=True) as tester:
-        for message in "five", "hi":
+        for message in messages:
             await say(tester, message, serial=True)
         schema = StricterOrder
-        with pytest.raises(ValueError, match="amount"):
-            await say(tester, "hi", serial=True)
+        for _ in range(2):  # The second turn follows a failed one.
+            with pytest.raises(ValueError, match="amount"):
+                await say(tester, "hi", serial=True)
         schema = Order
         assert (await say(tester, "hi", serial=True))[0] == 5
