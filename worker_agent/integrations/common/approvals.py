@@ -54,7 +54,7 @@ Approver = Callable[[Context, ApprovalRequest], Awaitable[object]]
 class Denials:
     """The calls that were answered no in one turn of an agent, so that a model which repeats one asks nobody again.
 
-    A replay learns them at other times than the first attempt did. So record what `find` returns.
+    A replay learns them at other times than the first attempt did. So record what `find` returns, and `is_stuck`.
 
     Args:
         turn_id: Identifies the turn in every attempt. A handler that runs its agent again asks again.
@@ -63,7 +63,7 @@ class Denials:
     def __init__(self, ctx: Context, turn_id: str) -> None:
         self._replay = Internals(ctx).replay
         self._turn_id = turn_id
-        self._is_stuck = False
+        self.is_stuck = False
 
     def add(self, call: object, denial: object) -> None:
         """Record the answer to a call. Both are JSON values, and `call` has the tool's name and its arguments."""
@@ -78,12 +78,12 @@ class Denials:
         stored = json.loads(record.value)
         stored["repeats"] += 1
         self._replay.remember(self._key(call), stored)
-        self._is_stuck |= stored["repeats"] >= REPEATS_MAX
+        self.is_stuck |= stored["repeats"] >= REPEATS_MAX
         return stored["denial"]
 
     def end_stuck_turn(self) -> None:
         """Raise UserFacingError if the model keeps repeating a denied call. Call it once that call has its result."""
-        if self._is_stuck:
+        if self.is_stuck:
             raise UserFacingError("That was not approved, so I have not done it. What would you like instead?")
 
     def _key(self, call: object) -> str:
@@ -165,13 +165,14 @@ async def decide(
     """
 
     async def open_request(call: PendingCall) -> Any:
-        """Return a random token for the call's signal, or `{"denial": TEXT}` if the call was denied before."""
+        """Return a random token for the call's signal, or an object with the denial if the call was denied before."""
         denial = denials.find([call.tool, call.arguments])
-        return {"denial": denial} if denial else uuid4().hex
+        return {"denial": denial, "is_stuck": denials.is_stuck} if denial else uuid4().hex
 
     async def ask(call: PendingCall, opened: Any) -> str | None:
         if isinstance(opened, dict):
             denial: str = opened["denial"]
+            denials.is_stuck |= opened["is_stuck"]  # A replay has not called `find`.
         else:
             request = ApprovalRequest(f"approval-{opened[:16]}", call.tool, call.arguments, call.call_id)
             with Adapter(ctx).acting_for_handler():

@@ -21,7 +21,7 @@ from tests.integration.worker_agent.sdk.integrations.test_langgraph import answe
 from tests.integration.worker_agent.sdk.integrations.test_langgraph_declared_questions import calls_tool
 from worker_agent import App, Context, Outage, PermanentError, TaskFailed, Throttled, UserFacingError
 from worker_agent.common.conversation.tool_results import OUTCOME_UNKNOWN
-from worker_agent.integrations.common.approvals import DENIED, Approver, ask_caller
+from worker_agent.integrations.common.approvals import DENIED, REPEATS_MAX, Approver, ask_caller
 from worker_agent.integrations.langgraph import durable
 from worker_agent.integrations.openai_agents import run, step_options
 from worker_agent.integrations.pydantic_ai import Durability
@@ -255,3 +255,24 @@ async def test_a_no_does_not_hold_for_the_handlers_next_run(kind: str) -> None:
 async def test_a_model_that_insists_ends_its_turn(kind: str) -> None:
     questions, error = await deny_all(kind, partial(repeat_refund, times=1_000))
     assert (questions, type(error)) == (1, UserFacingError)
+
+
+@pytest.mark.parametrize("kind", ASKING)
+async def test_a_replay_ends_the_turn_of_an_insisting_model_at_the_same_call(kind: str) -> None:
+    shop = Shop(kind, RuntimeError())
+    app = App()
+
+    @app.task
+    async def turn(ctx: Context) -> str:
+        with pytest.raises(UserFacingError):
+            await shop.run_agent(ctx, {}, approve=ask_caller)
+        await ctx.sleep(3600)
+        return "done"
+
+    model = StandInModel(default=partial(repeat_refund, times=1_000))
+    async with AppTester(app, model=model) as tester:
+        task_id = await tester.start(turn, user="ann")
+        await tester.signal(task_id, tester.output[0]["signal"], False)
+        await tester.advance(3601)
+        assert await tester.result(task_id) == "done"
+    assert len(model.requests) == 1 + REPEATS_MAX
