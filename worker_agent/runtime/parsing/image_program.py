@@ -33,8 +33,14 @@ def main(media_type: str, bytes_max: int) -> None:
     is_accepted = len(content) <= bytes_max and size == image.size and _is_accepted(image, media_type)
     image.draft(None, size)  # A JPEG can be decoded at a fraction of its size.
     image.load()
-    if not is_accepted or _has_metadata(image):
-        sys.stdout.buffer.write(b"data:image/jpeg;base64," + base64.b64encode(_to_jpeg(image, size)))
+    if is_accepted and not _has_metadata(image):
+        return
+    if is_accepted and image.format == "PNG":  # JPEG would blur a plot or a screenshot.
+        png = _to_png(image)
+        if len(png) <= bytes_max:
+            sys.stdout.buffer.write(b"data:image/png;base64," + base64.b64encode(png))
+            return
+    sys.stdout.buffer.write(b"data:image/jpeg;base64," + base64.b64encode(_to_jpeg(image, size)))
 
 
 def _open(content: bytes) -> Image.Image:
@@ -62,6 +68,13 @@ def _has_metadata(image: Image.Image) -> bool:
     """Return whether a loaded image has EXIF, XMP, IPTC or text. Each can tell where a photo was taken."""
     has_text_chunks = bool(getattr(image, "text", None))
     return has_text_chunks or any(name in image.info for name in ("exif", "xmp", "photoshop", "comment"))
+
+
+def _to_png(image: Image.Image) -> bytes:
+    """Return an image's exact pixels, turned upright, without its metadata."""
+    output = io.BytesIO()
+    ImageOps.exif_transpose(image).save(output, "PNG", exif=b"")
+    return output.getvalue()
 
 
 def _to_jpeg(image: Image.Image, size: tuple[int, int]) -> bytes:

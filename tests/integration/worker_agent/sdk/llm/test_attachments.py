@@ -48,12 +48,12 @@ async def part_for(file: File) -> Any:
         return await tester.result(await tester.post("read", "hi", user="ann", thread="a", attachments=[file]))
 
 
-async def image_for(file: File) -> Image.Image:
+async def image_for(file: File, image_format: str = "JPEG") -> Image.Image:
     part = await part_for(file)
     header, data = part["image_url"]["url"].split(",")
-    assert header == "data:image/jpeg;base64"
+    assert header == f"data:image/{image_format.lower()};base64"
     assert len(data) <= 5_000_000
-    return Image.open(io.BytesIO(base64.b64decode(data)), formats=["JPEG"])
+    return Image.open(io.BytesIO(base64.b64decode(data)), formats=[image_format])
 
 
 def encoded(image: Image.Image, image_format: str, **options: Any) -> bytes:
@@ -92,9 +92,22 @@ async def test_a_small_photo_arrives_without_its_position(image_format: str, sta
         {"exif": exif.tobytes()} if standard == "exif" else {"xmp": xmp.encode(), "pnginfo": chunks}
     )
     content = encoded(Image.new("RGB", (128, 64)), image_format, **metadata)
-    image = await image_for(File(content, f"image/{image_format.lower()}"))
+    image = await image_for(File(content, f"image/{image_format.lower()}"), "PNG" if image_format == "PNG" else "JPEG")
+    image.load()  # A PNG may have metadata after its pixels.
     assert image.size == (128, 64)
     assert image.info.keys().isdisjoint({"exif", "xmp"})
+
+
+@pytest.mark.parametrize("mode", ["RGBA", "L"])
+async def test_a_png_with_metadata_keeps_its_exact_pixels_and_arrives_upright(mode: str) -> None:
+    plot = Image.frombytes(mode, (128, 64), random.Random(1).randbytes(len(mode) * 128 * 64))
+    chunks = PngImagePlugin.PngInfo()
+    chunks.add_text("Software", "Matplotlib")
+    exif = Image.Exif()
+    exif[ExifTags.Base.Orientation] = 6
+    image = await image_for(File(encoded(plot, "PNG", pnginfo=chunks, exif=exif.tobytes()), "image/png"), "PNG")
+    assert image.tobytes() == plot.transpose(Image.Transpose.ROTATE_270).tobytes()
+    assert not image.info
 
 
 async def test_a_large_photo_is_shrunk() -> None:
