@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -24,6 +24,7 @@ from langgraph.constants import END, TAG_NOSTREAM
 from langgraph.pregel import Pregel
 
 from worker_agent.integrations.common.approvals import DENIED
+from worker_agent.integrations.common.steps import setting
 from worker_agent.integrations.langgraph.inputs import as_messages
 from worker_agent.sdk.adapter import TOOL_FAILED, Adapter, Events, ToolCall, message_entry, result_entry
 
@@ -220,14 +221,10 @@ class GraphNode(AsyncCallbackHandler):
         with self._own_part():
             await self._transcript.adapter.emit_reply(text, reasoning)
 
-    @contextmanager
-    def _own_part(self) -> Iterator[None]:
+    def _own_part(self) -> AbstractContextManager[None]:
         """Record the block's output in a separate scope, so it can be retracted without what the node's code emits."""
-        token = var_child_runnable_config.set({"configurable": {CONFIG_KEY_TASK_ID: self._task.id, CALL_KEY: "text"}})
-        try:
-            yield
-        finally:
-            var_child_runnable_config.reset(token)
+        config: Any = {"configurable": {CONFIG_KEY_TASK_ID: self._task.id, CALL_KEY: "text"}}
+        return setting(var_child_runnable_config, config)
 
 
 def shown_call(call: Any) -> ToolCall:
