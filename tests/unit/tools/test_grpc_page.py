@@ -45,6 +45,6 @@ def test_a_service_is_public_if_a_client_may_call_it() -> None:
 def test_each_service_is_registered_by_the_listed_daemons() -> None:
     registration = r"add_(\w+Service)Servicer_to_server"
     on_masters = find_in_files(registration, "coordinator/server/daemon.py", "coordinator/**/server.py")
-    on_workers = find_in_files(registration, "worker_agent/daemon/server.py")
+    on_workers = find_in_files(registration, "worker_agent/daemon/server.py", "worker_agent/tasks/assembly.py")
     assert {row.service for row in read_rows() if row.served_by in ("Masters", "Both")} == on_masters
     assert {row.service for row in read_rows() if row.served_by in ("Workers", "Both")} == on_workers

@@ -63,6 +63,7 @@ def test_every_method_has_a_blocking_form(view: Any) -> None:
 def test_both_clients_have_the_same_namespaces() -> None:
     """A namespace added to one client must be added to the other. The exceptions are plumbing for workers."""
     assert public(ClusterClient(["m1:1"])) == public(AsyncClusterClient(["m1:1"])) - {
+        "state_calls",
         "task_router",
         "master_connections",
         "worker_connections",
