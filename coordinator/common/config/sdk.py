@@ -114,7 +114,7 @@ class SandboxSettings:
     any address."""
     memory_bytes_max: Annotated[int, Range(32 << 20, 1 << 44)] = 4_294_967_296
     """Memory of one user's programs on one worker, including their files in /tmp. When they exceed it, the largest
-    program is killed. A smaller machine lowers it."""
+    program is killed. It is at most half of what a machine's handlers and sandboxes may use together."""
     residents_bytes_max: Annotated[int, Range(0, 1 << 44)] = 0
     """Memory that resident programs may reserve on one worker; 0 for half of its machine's or container's."""
     allowed_hosts: tuple[str, ...] = ()

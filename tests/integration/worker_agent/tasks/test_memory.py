@@ -60,7 +60,25 @@ def cluster(
 
         patch.setattr(Cluster, "daemon_class", SmallDaemon)
         with app_cluster(tmp_path_factory.mktemp("small"), APP, workers=1) as running:
+            patch.undo()  # Other clusters of this module are not on the small machine.
             yield running
+
+
+def test_one_users_files_in_memory_kill_no_program_of_another(cluster: LocalCluster) -> None:
+    """No process owns those pages, so at the shared limit the kernel would pick the other user's program.
+
+    This test comes first, because a handler process can keep the memory of an earlier task.
+    """
+    client = cluster.client()
+    fill = "cat /dev/zero > /tmp/a; cat /dev/zero > /dev/shm/a; touch full; while test -e full; do sleep 0.1; done"
+    filling = client.tasks.submit("shell", {"command": fill}, user="eve")
+    pattern = "_apps/w1/tmp/*/workspaces-*/*/workspace/full"
+    (mark,) = wait_until(lambda: list(cluster.data_directory.glob(pattern)), "the files are written")
+    program = f"kept = bytes([1]) * ({APP_MB // 3} << 20)"
+    other = client.tasks.submit("shell", {"command": f"exec python3 -c '{program}'"}, user="bob").result(WAIT_S)
+    mark.unlink()
+    assert other == "[0]"
+    assert "No space left" in filling.result(WAIT_S)
 
 
 def test_a_task_is_stopped_before_it_takes_the_daemons_memory(cluster: LocalCluster) -> None:
