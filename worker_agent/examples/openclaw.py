@@ -141,16 +141,36 @@ async def merge_configuration(setup: ResidentSetup, config: dict[str, Any], vari
             raise RuntimeError(f"{' '.join(command[:3])} was killed, for its time or its memory")
         return result
 
-    result = await run(merge, json.dumps(patch))
+    async def try_merge() -> RunResult:
+        """Merge the settings. A failure that is returned is due to invalid ones; any other is raised."""
+        result = await run(merge, json.dumps(patch))
+        if result.exit_status:  # A lock or an I/O error has the same status, and must not cost the user a setting.
+            check = await run([*merge, "--dry-run", "--json"], json.dumps(patch))
+            if not reports_invalid_settings(check.stdout):
+                raise RuntimeError(f"OpenClaw {setup.version} is missing, or cannot save settings: {result.stderr}")
+        return result
+
+    result = await try_merge()
     if result.exit_status:
         logging.warning("the user's settings are invalid, and are saved as %s: %s", REJECTED_CONFIG, result.stderr)
         await run(["cp", CONFIG, REJECTED_CONFIG])
         await run(["rm", "-f", f"{CONFIG}.last-good"])  # The doctor would go back to it, instead of repairing the file.
     while result.exit_status and repairs:
         await run(repairs.pop(0))
-        result = await run(merge, json.dumps(patch))
+        result = await try_merge()
     if result.exit_status:  # A failed start stores nothing, so the user's file stays as it was.
-        raise RuntimeError(f"OpenClaw {setup.version} is missing, or refuses this app's settings: {result.stderr}")
+        raise RuntimeError(f"OpenClaw {setup.version} refuses this app's settings: {result.stderr}")
+
+
+def reports_invalid_settings(output: str) -> bool:
+    """Return whether a dry run of `config patch` has found the file invalid, or the result of the merge."""
+    try:
+        report = json.loads(output)
+    except ValueError:
+        return False
+    # A secret that cannot be read now does not make the settings invalid.
+    merge_errors = [error for error in report.get("errors", ()) if error["kind"] != "resolvability"]
+    return bool(report.get("issues") or merge_errors)
 
 
 def configuration(base_url: str, model: str, api: str) -> dict[str, Any]:

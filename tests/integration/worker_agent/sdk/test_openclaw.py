@@ -42,6 +42,14 @@ import os
 os.environ["CLAW_VERSION"] = "{version}"
 from worker_agent.examples.openclaw import app
 """
+LAUNCHER = """#!/bin/sh
+if [ -e /workspace/locked ] && [ "$2" = patch ] && ! echo "$*" | grep -q -e --dry-run; then
+    echo >> /tmp/failures
+    [ "$(wc -l < /tmp/failures)" -gt 3 ] || {{ echo "the file is locked" >&2; exit 1; }}
+fi
+exec {program} "$@"
+"""
+"""Runs OpenClaw. If the user has a file `locked`, the first three merges of each start fail."""
 
 
 def choose(request: ModelRequest) -> tuple[str, Reply]:
@@ -271,7 +279,10 @@ def older(tmp_path_factory: pytest.TempPathFactory, bubblewrap: None) -> Iterato
     directory, installed = tmp_path_factory.mktemp("older"), tmp_path_factory.mktemp("installed")
     for version in (openclaw.OLDER_VERSION, openclaw.VERSION):
         variables = openclaw.install(version)
-        (installed / version).symlink_to(Path(variables["CLAW_DIRECTORY"], version))
+        launcher = installed / version / "bin/openclaw"
+        launcher.parent.mkdir(parents=True)
+        launcher.write_text(LAUNCHER.format(program=Path(variables["CLAW_DIRECTORY"], version, "bin/openclaw")))
+        launcher.chmod(0o755)
     (installed / "skills/expenses").mkdir(parents=True)
     (installed / "skills/expenses/SKILL.md").write_text(SKILL)
     (directory / "claw.py").write_text(APP_MODULE.format(version=openclaw.OLDER_VERSION))
@@ -326,3 +337,11 @@ def test_an_invalid_file_is_repaired_or_else_replaced_by_that_of_the_last_start(
     for damage in ("sed -i '1s/{/{nonsense: 1,/'", "echo '{nonsense' >"):
         on_files(older, f"rm -f {REJECTED_CONFIG}; {damage} {CONFIG}")
         assert "Europe/Oslo" in shell(older, f"grep nonsense {REJECTED_CONFIG} && grep userTimezone {CONFIG}")
+
+
+def test_a_passing_error_costs_the_user_no_setting(older: Chats) -> None:
+    shell(older, "openclaw config set agents.defaults.userTimezone Africa/Cairo")
+    on_files(older, f"rm -f {REJECTED_CONFIG}; touch locked")
+    with pytest.raises(TaskFailed, match="the file is locked"):
+        shell(older, "true")
+    assert "Africa/Cairo" in on_files(older, f"rm locked; test ! -e {REJECTED_CONFIG} && cat {CONFIG}")
