@@ -601,7 +601,10 @@ class FreezeSandbox(Request[None]):
 
 
 class StopSandbox(Request[str]):
-    """Kill the sandbox's programs, even in a stopped attempt. Return why they were killed earlier, or ""."""
+    """Kill the sandbox's programs, even in a stopped attempt. Return why they were killed earlier, or "".
+
+    Raises Overloaded if they were killed because the worker's disk is short of space.
+    """
 
 
 class UseNetwork(Request[None]):

@@ -9,7 +9,10 @@ import stat
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import NamedTuple
+
+from coordinator.common.runtime.space import measure_space
 
 LEVELS_MAX = 128
 """Maximum depth of a measured directory's absolute path. Each level makes the files beneath it slower to measure."""
@@ -17,6 +20,16 @@ FREE_SHARE_MIN = 0.1
 MEASURE_INTERVAL_S = 2.0
 MEASURE_TIME_SHARE = 0.05
 """The routine measurements take at most this share of the time. One takes about 60 ms for 10,000 files."""
+RESERVES_KEPT = 3
+"""Workspaces leave this many of a disk's reserves free. Shards refuse large writes below two, and the third is for what
+programs write between two samples."""
+NO_SPACE_TEXT = "this worker's disk is too full for workspaces; add space, or run fewer of them at once"
+
+
+def measure_spare_bytes(directory: str) -> int:
+    """Return how much more workspaces may put on a directory's disk. It is negative if they must give space back."""
+    free_bytes, reserve_bytes = measure_space(Path(directory))
+    return free_bytes - RESERVES_KEPT * reserve_bytes
 
 
 class _Space(NamedTuple):
@@ -39,6 +52,11 @@ class DiskLimit:
         self._first_free_bytes = free.size_bytes
         self._free_min = _Space(free.size_bytes - bytes_max // 4, free.files - files_max // 4)
         """Free bytes and inodes below which the limit may have been reached, so the directory is measured early."""
+        self._measured_bytes: int | None = None
+        self._measured_free_bytes = free.size_bytes
+        """The size of the directory and the disk's free space at the last measurement."""
+        self.takes_shards_space = False
+        """Whether `is_exceeded` has seen the directory grow while its disk had nothing to spare."""
 
     def is_filling_disk(self, io_bytes: int) -> bool:
         """Return whether the disk has become nearly full, and programs with this much I/O can be the cause.
@@ -54,13 +72,14 @@ class DiskLimit:
     def is_exceeded(self, should_stop: Callable[[], bool]) -> bool:
         """Return whether the directory exceeds its byte or file limit. Blocks.
 
-        Measures only if the interval has passed, or the disk has lost enough space or inodes for the limit to be near.
-        Otherwise, or if `should_stop` interrupts the measurement, returns False.
+        Measures only if the interval has passed, or the disk has lost enough space or inodes for the limit to be near,
+        or has lost any that the shards need. Otherwise, or if `should_stop` interrupts it, returns False.
         """
         free = self._free()
         start_s = time.monotonic()
         may_be_full = free.size_bytes < self._free_min.size_bytes or free.files < self._free_min.files
-        if start_s < self._due_s and not may_be_full:
+        is_short = free.size_bytes < self._measured_free_bytes and measure_spare_bytes(self._directory) < 0
+        if start_s < self._due_s and not may_be_full and not is_short:
             return False
 
         used_bytes = 0
@@ -75,6 +94,10 @@ class DiskLimit:
             seen_inodes.add(status.st_ino)
             if used_bytes > self.bytes_max or files > self.files_max:
                 return True
+        if is_short and self._measured_bytes is not None and used_bytes > self._measured_bytes:
+            self.takes_shards_space = True
+        self._measured_bytes = used_bytes
+        self._measured_free_bytes = free.size_bytes
         end_s = time.monotonic()
         self._due_s = end_s + max(MEASURE_INTERVAL_S, (end_s - start_s) / MEASURE_TIME_SHARE)
         allowance = _Space(self.bytes_max - used_bytes, self.files_max - files)

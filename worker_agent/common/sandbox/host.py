@@ -91,6 +91,8 @@ class Sandbox:
         """Memory that the processes used at the last sample. Always 0 unless the sandbox runs a resident."""
         self.idle_s = 0.0
         """For how long its programs have used almost no CPU time."""
+        self.is_out_of_space = False
+        """Whether its programs were killed for taking disk space that the shards need."""
         self._resident = resident
         self._bubblewrap = bubblewrap
         self._cgroups = cgroups
@@ -152,7 +154,7 @@ class Sandbox:
     async def _watch(self) -> None:
         interval_s = SAMPLE_INTERVAL_S
         try:
-            while not self._disk_problem and not self._has_lost_workspace:
+            while not self._disk_problem and not self._has_lost_workspace and not self.is_out_of_space:
                 await asyncio.sleep(interval_s)
                 usage = await self._in_thread(self._sample)
                 earlier_cpu_s = self._charged.cpu_s
@@ -262,6 +264,8 @@ class Sandbox:
             io_bytes = int(1e6 * self._charged.disk_mb)
             if self._disk.is_exceeded(lambda: self._stopping is not None) or self._disk.is_filling_disk(io_bytes):
                 self._disk_problem = f"they wrote over {self._disk.bytes_max} bytes or {self._disk.files_max} files"
+            else:
+                self.is_out_of_space = self._disk.takes_shards_space
         except FileNotFoundError:  # That is no fault of the programs. The handler finds out when it saves.
             self._has_lost_workspace = True
         except OSError as error:

@@ -1,6 +1,7 @@
 """Cache users' workspaces on disk for one handler process, each in `TMPDIR/workspaces-RANDOM/RANDOM/workspace`.
 
-The copies share a disk with the shards, so they are evicted well before those would refuse writes.
+The copies share a disk with the shards, so they are evicted well before those would refuse writes. Copies in use
+cannot be evicted, so `Tree.require_space` and the sandbox's `DiskLimit` keep them from growing into the shards' space.
 """
 
 from __future__ import annotations
@@ -12,12 +13,11 @@ import weakref
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from coordinator.common.runtime.files import remove_tree
-from coordinator.common.runtime.space import measure_space
 from worker_agent.common.process.temporary import own_directory
 from worker_agent.common.protocol.settings import SdkSettings
+from worker_agent.common.sandbox.disk import measure_spare_bytes
 from worker_agent.runtime.workspace.manifest import Manifest
 from worker_agent.runtime.workspace.programs import DISK_FACTOR
 from worker_agent.runtime.workspace.threads import in_own_thread
@@ -116,8 +116,7 @@ class Copies:
     def _measure_missing_bytes(self) -> int:
         """Return how much space must be freed for the shards' reserve, and for one more workspace. Blocks."""
         with suppress(FileNotFoundError):  # The directory has been deleted, so its copies take no space.
-            free_bytes, reserve_bytes = measure_space(Path(self.directory))
-            return 2 * reserve_bytes + DISK_FACTOR * self._settings.bytes_max - free_bytes
+            return DISK_FACTOR * self._settings.bytes_max - measure_spare_bytes(self.directory)
         return 0
 
     def _removals_of(self, user: str) -> list[asyncio.Task[None]]:

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 from coordinator.common.config.sdk import SandboxSettings
-from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, Overloaded
 from coordinator.common.model.hosts import HostRule
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.shielding import shield
@@ -19,7 +19,7 @@ from worker_agent.common.sandbox.direct import DirectClient
 from worker_agent.common.sandbox.network import Network
 from worker_agent.common.sandbox.policy import EgressPolicy
 from worker_agent.common.sandbox.proxy import Gate
-from worker_agent.errors import WorkspaceTooLarge
+from worker_agent.errors import Outage, WorkspaceTooLarge
 from worker_agent.runtime.workspace.tree import Limits
 
 DISK_FACTOR = 2
@@ -128,7 +128,12 @@ class Programs:
             self._client.kill()
 
     async def close(self) -> None:
-        """Kill the programs and wait until they are gone. Raises WorkspaceTooLarge if they filled the disk."""
+        """Kill the programs and wait until they are gone.
+
+        Raises:
+            WorkspaceTooLarge: They were killed earlier, for exceeding the workspace's limits.
+            Outage: They were killed earlier, because the disk is short of space.
+        """
         self._is_closed = True
         problem = ""
         try:
@@ -136,8 +141,12 @@ class Programs:
                 await asyncio.gather(self._connecting, return_exceptions=True)
             if self._has_started:
                 self._has_started = False
-                with suppress(CoordinatorError):  # The worker stops it when the attempt ends.
+                try:
                     problem = await self._runtime.call(StopSandbox())
+                except Overloaded as error:
+                    raise Outage(str(error)) from None
+                except CoordinatorError:  # The worker stops it when the attempt ends.
+                    pass
         finally:
             if self._client:
                 await self._client.close()

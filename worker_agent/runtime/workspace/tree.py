@@ -20,7 +20,8 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from worker_agent.errors import WorkspaceTooLarge
+from worker_agent.common.sandbox.disk import NO_SPACE_TEXT, measure_spare_bytes
+from worker_agent.errors import Outage, WorkspaceTooLarge
 from worker_agent.runtime.workspace.beneath import DEPTH_MAX, IS_POSIX, Directory, open_root
 from worker_agent.runtime.workspace.manifest import CHUNK_BYTES, FileEntry, ancestors, chunk_hash, stays_inside
 
@@ -213,8 +214,14 @@ class Tree:
             if index >= len(present) or present[index] != chunk:
                 missing[chunk].append((path, index * CHUNK_BYTES))
 
+    def require_space(self, size_bytes: int) -> None:
+        """Raise Outage if writing this much would leave too little of the disk to the shards."""
+        if size_bytes > measure_spare_bytes(self.path):
+            raise Outage(NO_SPACE_TEXT)
+
     def write(self, chunks: Mapping[str, bytes], missing: Missing) -> None:
-        """Write chunks where they are missing."""
+        """Write chunks where they are missing. Raises Outage if the disk is short of space."""
+        self.require_space(sum(len(data) * len(missing[chunk]) for chunk, data in chunks.items()))
         with self.operation():
             for chunk, data in chunks.items():
                 for path, offset in missing[chunk]:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.client import ClusterClient
+from coordinator.client import ClusterClient, records
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.accounts import can_switch_accounts
@@ -99,14 +99,38 @@ def test_deleted_directories_lose_nothing_and_break_nothing(cluster: LocalCluste
 
 
 def test_copies_are_evicted_before_they_fill_the_disk(tmp_path: Path, bubblewrap: None) -> None:
-    """The users' files are twice as large as the disk, and far below the limit of the cache."""
+    """The users' files are larger than the disk, and far below the limit of the cache."""
     if not can_switch_accounts():
         pytest.skip("needs root, to mount a file system")
 
     def change(config: ClusterConfig) -> ClusterConfig:
         return replace(config, workspace=replace(config.workspace, bytes_max=5 * MIB))
 
-    with small_disk(tmp_path / "data/_apps", 24), app_cluster(tmp_path, APP, workers=1, change=change) as cluster:
+    with small_disk(tmp_path / "data/_apps", 32), app_cluster(tmp_path, APP, workers=1, change=change) as cluster:
         for number in range(12):
             assert shell(cluster.client(), f"user{number}", "head -c 4M /dev/zero > large") == "[0]"
         assert copies_with(cluster, "large")
+
+
+def has_waited_for_space(task: records.TaskInfo) -> bool:
+    assert task.state in ("waiting", "running")
+    return any(each.outcome == "outage" and "too full for workspaces" in each.error for each in task.attempts)
+
+
+def test_workspaces_in_use_leave_the_shards_their_space(tmp_path: Path, bubblewrap: None) -> None:
+    """Neither a download nor a program takes it. Their tasks wait, and succeed once there is room."""
+    if not can_switch_accounts():
+        pytest.skip("needs root, to mount a file system")
+    disk = tmp_path / "data/_apps"
+    with small_disk(disk, 64), app_cluster(tmp_path, APP, workers=1) as cluster:
+        client = cluster.client()
+        assert shell(client, "ann", "head -c 12M /dev/zero > large") == "[0]"
+        wait_until(lambda: not copies_with(cluster, "large"), "the idle copy is evicted")
+        (disk / "others").write_bytes(bytes(36 * MIB))  # That leaves 4 MiB to spare.
+        grow = "for _ in $(seq 12); do head -c 1M /dev/zero >> large; sleep 0.1; done"
+        download = client.tasks.submit("shell", {"command": "true"}, user="ann")
+        wait_until(lambda: has_waited_for_space(download.get()), "the download is refused")
+        program = client.tasks.submit("shell", {"command": grow}, user="bob")
+        wait_until(lambda: has_waited_for_space(program.get()), "the program is killed")
+        (disk / "others").unlink()
+        assert (download.result(WAIT_S), program.result(WAIT_S)) == ("[0]", "[0]")

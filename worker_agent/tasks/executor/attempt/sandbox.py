@@ -6,9 +6,10 @@ import asyncio
 from typing import assert_never
 
 from coordinator.api.v1.dispatch_pb2 import TaskAssignment
-from coordinator.common.model.errors import CoordinatorError, TaskCancelled
+from coordinator.common.model.errors import CoordinatorError, Overloaded, TaskCancelled
 from worker_agent.common.protocol.requests import FreezeSandbox, Response, SandboxRequest, StartSandbox, StopSandbox
 from worker_agent.common.sandbox.bubblewrap import StartError
+from worker_agent.common.sandbox.disk import NO_SPACE_TEXT
 from worker_agent.common.sandbox.host import Payer, Sandbox
 from worker_agent.common.sandbox.service import Sandboxes
 
@@ -46,7 +47,11 @@ class AttemptSandbox:
                     await self._sandbox.freeze(is_frozen)
                 return request.respond(None)
             case StopSandbox():
-                return request.respond(await self._sandbox.stop() if self._sandbox else "")
+                sandbox = self._sandbox
+                problem = await sandbox.stop() if sandbox else ""
+                if sandbox and sandbox.is_out_of_space:
+                    raise Overloaded(NO_SPACE_TEXT)
+                return request.respond(problem)
             case _:
                 assert_never(request)
 
