@@ -168,8 +168,9 @@ def test_the_limit_of_a_sandbox_bites_after_any_restart(server: VirtualMachine) 
 
 def test_a_reboot_brings_back_the_service_and_the_proxy(server: VirtualMachine) -> None:
     """Both stop in order, and start without a login."""
-    install_unit = block("deploy/proxy.md", "As a service")
+    install_unit = block("deploy/proxy.md", "As a service")  # The image has root's installation.
     server.run(f"{CONFIG}\n{install_unit}")
+    assert "/home/" not in server.run("systemctl cat fleet-proxy"), "root runs nothing of the agent's account"
     wait_for_reply(server, "http://localhost")
     server.reboot()
     wait_for_reply(server, "http://localhost")
