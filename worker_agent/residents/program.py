@@ -175,6 +175,7 @@ class Program:
             self._httpx: Any = await asyncio.to_thread(__import__, "httpx")
         async with AsyncExitStack() as stack:
             await self._restore_files(stack)
+            self._files.program_version = self._newest_version
             self.http = await stack.enter_async_context(http_client(self._files.programs, resident.port))
             stack.push_async_callback((tasks := BackgroundTasks()).close)
             child = await self._start(stack)
@@ -197,6 +198,9 @@ class Program:
         """
         async with AsyncExitStack() as stack:
             await self._restore_files(stack)
+            # Only a command that names the version runs the program. After any other, a rollback is still safe.
+            if any(VERSION_PLACEHOLDER in each for each in command):
+                self._files.program_version = self._newest_version
             result = await Workspace(self._files.programs).run(
                 self._with_version(command), timeout_s=COMMAND_S_MAX, output_bytes_max=COMMAND_OUTPUT_BYTES_MAX
             )
@@ -217,14 +221,18 @@ class Program:
         root = await self._runtime.call(ReadState(RESIDENT_PREFIX + resident.name, is_fresh=True)) or ""
         files = borrow(self._runtime, self._resources, self._ctx.user, root, hosts=resident.hosts, is_kept=False)
         self._files = await stack.enter_async_context(files)
-        self._files.program_version = newest(resident.version, self._files.base.program_version)
         stack.push_async_callback(self._files.programs.close)
         self._files.programs.gate = LeaseGate(self._runtime)
 
     @property
+    def _newest_version(self) -> str:
+        """The app's version, or a newer one that has written the files."""
+        return newest(self._resident.version, self._files.base.program_version)
+
+    @property
     def _version(self) -> str:
         """The version to run. An app that names none runs its command as it is."""
-        return self._files.program_version if self._resident.version else ""
+        return self._newest_version if self._resident.version else ""
 
     def _with_version(self, command: Sequence[str]) -> list[str]:
         if not self._version:

@@ -85,7 +85,8 @@ class AsyncResidentsClient(Namespace):
 
         Args:
             name: The resident's name.
-            command: The program and its arguments. `{version}` is replaced as in the resident's own command.
+            command: The program and its arguments. `{version}` is replaced as in the resident's own command,
+                and the changes then count as written by that version.
             user: The user's id.
 
         Raises:

@@ -138,6 +138,18 @@ def test_only_an_operator_runs_a_command_and_it_is_audited(cluster: LocalCluster
     assert "password" not in audit
 
 
+def test_a_command_binds_a_user_to_a_version_only_if_it_names_it(cluster: LocalCluster) -> None:
+    client, ann, bob = cluster.client(), unique_name("ann"), unique_name("bob")
+    assert (schema(cluster, ann), schema(cluster, bob)) == ("9", "9")
+    deploy(cluster, "1.10")
+    wait_until(lambda: schema(cluster, unique_name("new")) == "10", "the new version answers")
+    client.residents.run("program", ["rm", "schema"], user=ann)
+    client.residents.run("program", ["touch", "converted-by-{version}"], user=bob)
+    deploy(cluster, "1.9")
+    wait_until(lambda: schema(cluster, unique_name("new")) == "9", "the old version answers")
+    assert (schema(cluster, ann), schema(cluster, bob)) == ("9", "10")
+
+
 def test_a_rollback_keeps_each_user_on_the_version_that_wrote_their_files(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
@@ -147,7 +159,7 @@ def test_a_rollback_keeps_each_user_on_the_version_that_wrote_their_files(
     deploy(cluster, "1.10")
     wait_until(lambda: schema(cluster, user) == "10", "the new version answers")
     deploy(cluster, "1.11")
-    client.residents.run("program", ["true"], user=user)
+    client.residents.run("program", ["touch", "by-hand"], user=user)
     with pytest.raises(TaskFailed, match="this release is broken"):
         schema(cluster, user)
 
