@@ -227,7 +227,7 @@ def test_corruption_after_a_kill_loses_the_unmarked_tail_at_most(killed: Path, t
     assert found.causes == WHOLE.causes[: len(found.causes)], what
     assert found.last[1] >= marked, what
     if found != WHOLE:
-        assert what.startswith(("cut raft_log", "zeroed raft_log", "scrambled raft_log")), what
+        assert what.startswith(("cut journal", "zeroed journal", "scrambled journal")), what
 
 
 def test_flipped_bit_is_detected_anywhere_in_the_log(killed: Path, tmp_path: Path) -> None:
