@@ -37,6 +37,7 @@ def test_a_cluster_is_built_by_hand(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         pytest.skip("needs iproute2 and user namespaces")
     for name in [name for name in os.environ if name.startswith(("CLUSTER_", "CONSUL_"))]:
         monkeypatch.delenv(name)
+    monkeypatch.delenv("PYTHON", raising=False)  # The scripts would prefer it to the active environment.
     monkeypatch.setenv("PATH", search_path(require_program(GRPCURL)))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.chdir(tmp_path)
