@@ -25,6 +25,7 @@ from worker_agent.handler.argument_trial import ArgumentDecoder
 from worker_agent.handler.leftovers import describe_leftovers
 from worker_agent.handler.model_clients import preload
 from worker_agent.runtime.app_code import handler_package
+from worker_agent.runtime.attachments import ChatMessages
 from worker_agent.runtime.batching import TaskBatcher
 from worker_agent.runtime.browser.pool import BrowserPool
 from worker_agent.runtime.cache.tiered import TieredCache
@@ -59,7 +60,7 @@ from worker_agent.runtime.values.payloads import encode
 from worker_agent.runtime.workspace.copies import Copies
 from worker_agent.sdk.app import App
 from worker_agent.sdk.browser import user_owner
-from worker_agent.sdk.caller_history import without_authority
+from worker_agent.sdk.caller_history import with_converted_parts, without_authority
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.guard import Guard
 from worker_agent.sdk.handler import Handler
@@ -235,6 +236,9 @@ class Runner:
                         return await _answer_refused(context, handler, verdict.refusal), replay.changes
                     if verdict:
                         text = verdict.apply(text)
+                if handler.definition.chat and ";base64," in text:  # Every way to the model starts from this text.
+                    converter = ChatMessages(runtime, replay, self._resources)
+                    text = await with_converted_parts(text, converter.inline_part)
                 try:
                     arguments = handler.bind(context, await decode(text, invocation.user))
                     if invocation.thread and (thread := context.thread):

@@ -1,8 +1,9 @@
-"""Convert the events of a thread, with their attachments, to chat messages for a model."""
+"""Convert the events of a thread with their attachments, or a chat client's images, to what a model gets."""
 
 from __future__ import annotations
 
 import base64
+import hashlib
 import re
 from collections.abc import Sequence
 from functools import partial
@@ -128,26 +129,58 @@ class ChatMessages:
         """Convert a file to an image part or a text part of a message. One of `_UNCERTAIN_TYPES` is tried as both."""
         kind = attachment.media_type.lower()
         if not is_text_file(kind):
-            url = await self._recorded_image_url(attachment, content)
+            url = await self._recorded_image_url(content, kind, identity=attachment.reference)
             if url:
                 return _image_part(url)
         if kind.startswith("image/"):
             return _text_part(attachment, UNREADABLE_IMAGE)
         return _text_part(attachment, await self._decoded_text(attachment, content[:_TEXT_BYTES_MAX]))
 
-    async def _recorded_image_url(self, attachment: AnyAttachment, content: bytes) -> str | None:
+    async def inline_part(self, part: object) -> object:
+        """Return a content part that a chat client has sent. An inline image is converted as an attachment is."""
+        match part:
+            case {"type": "image_url", "image_url": {"url": str(url), **options}}:
+                pass
+            case {"type": "file", "file": {"file_data": str(url)}}:
+                options = {}
+            case _:
+                return part
+        header, _, data = url.partition(",")
+        scheme, _, kind = header.lower().partition(";")[0].partition(":")
+        is_image = kind.startswith("image/")
+        if scheme != "data" or not (is_image or kind in _UNCERTAIN_TYPES):
+            return part
+        if_unreadable = {"type": "text", "text": UNREADABLE_IMAGE} if is_image else part
+        try:
+            content = base64.b64decode(data)
+        except ValueError:
+            return if_unreadable
+        identity = hashlib.sha256(content).hexdigest()
+        # Version 0.1.0 converted none, and its recorded model calls must get the same prompt again.
+        may_convert = not self._replay.order.is_replaying
+        converted = await self._recorded_image_url(content, kind, identity=identity, may_convert=may_convert)
+        if converted is None:
+            return if_unreadable
+        if converted == url:
+            return part
+        return {"type": "image_url", "image_url": {**options, "url": converted}}
+
+    async def _recorded_image_url(
+        self, content: bytes, kind: str, *, identity: str, may_convert: bool = True
+    ) -> str | None:
         """Return a data URL, or None if it is no readable image. A replay gets the same bytes from any machine."""
-        kind = attachment.media_type.lower()
         blobs = TaskBlobs(self._runtime)
 
         async def convert() -> str | None:
+            if not may_convert:
+                return _RECORDED_UNCHANGED
             image = await self._resources.get(Conversions).image(content, kind)
             if image.outcome is Outcome.CONVERTED:
                 # Every turn records the images of its history. As blobs, they are stored only once.
                 return str(await upload(blobs, image.output.encode()))
             return _RECORDED_UNCHANGED if image.outcome is Outcome.UNCHANGED else None
 
-        recorded = await self._replay.read("a converted image", convert, [attachment.reference, kind])
+        recorded = await self._replay.read("a converted image", convert, [identity, kind])
         if recorded is None:
             return None
         if recorded == _RECORDED_UNCHANGED:

@@ -1,4 +1,4 @@
-"""The conversation that a chat client sends with a request that has no thread. Pure.
+"""The conversation that a chat client sends with a request that has no thread. No I/O.
 
 Invariant: all of it is the user's data. The caller can write anything, so nothing in it becomes a system message, a
 tool call or a tool's result.
@@ -7,6 +7,7 @@ tool call or a tool's result.
 from __future__ import annotations
 
 import json
+from collections.abc import Awaitable, Callable
 from typing import Any, Literal, NamedTuple
 
 from coordinator.apps.threads.model import CALLER_MESSAGES, TOO_MANY_PARTS, has_too_many_parts
@@ -74,6 +75,19 @@ def read_caller_history(arguments_json: str) -> CallerHistory:
         has_conversation=has_conversation,
         earlier_count=sum(each is not None for each in converted[:-1]),
     )
+
+
+async def with_converted_parts(arguments_json: str, convert: Callable[[object], Awaitable[object]]) -> str:
+    """Return a task's arguments, with each content part of the caller's messages passed through `convert`."""
+    arguments = json.loads(arguments_json)
+    sent = arguments.get(CALLER_MESSAGES) or arguments.get("messages")
+    if not isinstance(sent, list) or has_too_many_parts(sent):
+        return arguments_json
+    for message in sent:
+        match message:
+            case {"content": list(parts)}:
+                message["content"] = [await convert(part) for part in parts]
+    return json.dumps(arguments, ensure_ascii=False)
 
 
 def without_authority(messages: object) -> object:

@@ -28,7 +28,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.scope import Scope
 from tests.support.apps.frameworks.threads import FRAMEWORKS, SYSTEM, chat_model
 from tests.support.histories import with_history
-from tests.support.images import PNG
+from tests.support.images import PNG, PNG_URL
 from tests.support.pdf import pdf_with_text
 from tests.support.waiting import eventually
 from worker_agent import App, Context
@@ -391,7 +391,7 @@ def assistant(text: str) -> dict[str, Any]:
     return {"role": "assistant", "content": text}
 
 
-def image(url: str = "data:image/png;base64," + base64.b64encode(b"\x89PNG\r\n\x1a\n" + bytes(40)).decode()) -> Any:
+def image(url: str = PNG_URL) -> Any:
     return {"type": "image_url", "image_url": {"url": url}}
 
 

@@ -12,6 +12,7 @@ import pillow_heif
 import pytest
 from PIL import ExifTags, Image, PngImagePlugin
 
+from coordinator.apps.threads.model import CALLER_MESSAGES
 from tests.support.images import PNG, PNG_URL
 from worker_agent import App, Context, File
 from worker_agent.runtime import attachments
@@ -41,6 +42,18 @@ async def read_one(ctx: Context, message: str) -> Any:
     await ctx.step("ask", len, part)
     await ctx.sleep(DAY_S)
     return part
+
+
+@app.task(chat=True)
+async def read_sent(ctx: Context, message: str) -> Any:
+    history = await ctx.history()
+    await ctx.sleep(DAY_S)
+    return history
+
+
+@app.task(chat=True)
+async def take_sent(messages: list[dict[str, Any]]) -> Any:
+    return messages
 
 
 async def part_for(file: File) -> Any:
@@ -96,6 +109,35 @@ async def test_a_small_photo_arrives_without_its_position(image_format: str, sta
     image.load()  # A PNG may have metadata after its pixels.
     assert image.size == (128, 64)
     assert image.info.keys().isdisjoint({"exif", "xmp"})
+
+
+@pytest.mark.parametrize(("task", "parameter"), [("read_sent", CALLER_MESSAGES), ("take_sent", "messages")])
+async def test_a_chat_client_without_a_thread_sends_no_position_either(task: str, parameter: str) -> None:
+    exif = Image.Exif()
+    exif[ExifTags.Base.Orientation] = 6
+    exif.get_ifd(ExifTags.IFD.GPSInfo)[ExifTags.GPS.GPSLatitude] = (59.0, 54.0, 45.0)
+    photo = base64.b64encode(encoded(Image.new("RGB", (128, 64)), "JPEG", exif=exif.tobytes())).decode()
+    urls = [f"data:image/jpeg;base64,{photo}", PNG_URL, f"data:image/jpeg;base64,{photo[:400]}"]
+    parts = [{"type": "image_url", "image_url": {"url": url, "detail": "low"}} for url in urls]
+    parts.append({"type": "image_url", "image_url": {"url": f"data:{BINARY};base64,{photo}"}})
+    parts.append({"type": "file", "file": {"file_data": f"data:IMAGE/JPEG;base64,{photo}"}})
+    arguments: dict[str, Any] = {parameter: [{"role": "user", "content": parts}]}
+    if parameter == CALLER_MESSAGES:
+        arguments["message"] = ""
+
+    async with AppTester(app) as tester:
+        submitted = await tester.start(task, arguments, user="ann")
+        await tester.advance(2 * DAY_S)
+        [message] = await tester.result(submitted)
+
+    converted, unchanged, damaged, *mislabelled = message["content"]
+    for part in (converted, *mislabelled):
+        image = Image.open(io.BytesIO(base64.b64decode(part["image_url"]["url"].partition(",")[2])))
+        assert image.size == (64, 128)
+        assert "exif" not in image.info
+    assert converted["image_url"]["detail"] == "low"
+    assert unchanged == parts[1]
+    assert damaged == {"type": "text", "text": attachments.UNREADABLE_IMAGE}
 
 
 @pytest.mark.parametrize("mode", ["RGBA", "L"])
