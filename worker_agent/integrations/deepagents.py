@@ -46,13 +46,11 @@ def workspace_backend(*, timeout_s: float = 120, env: Mapping[str, str] | None =
 class _Sandbox(BaseSandbox):  # type: ignore[misc]
     """Also transfers files with programs, so that each path means what it means to the shell, as in /tmp."""
 
+    id = "workspace"
+
     def __init__(self, timeout_s: float, env: Mapping[str, str]) -> None:
         self._timeout_s = timeout_s
         self._env = env
-
-    @property
-    def id(self) -> str:
-        return "workspace"
 
     def execute(self, command: str, *, timeout: int | None = None) -> ExecuteResponse:
         return block_on(self.aexecute(command, timeout=timeout))

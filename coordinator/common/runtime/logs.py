@@ -8,10 +8,9 @@ the tasks started in it.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import sys
-from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import TextIO
@@ -19,6 +18,7 @@ from typing import TextIO
 from coordinator.common.config.settings import LoggingSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.escaping import escape, safe_json
+from coordinator.common.runtime.variables import setting
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 QUIET_LOGGERS = ("aiohttp.access", "asyncio", "grpc", "pysyncobj", "urllib3", "consul")
@@ -27,14 +27,9 @@ QUIET_LOGGERS = ("aiohttp.access", "asyncio", "grpc", "pysyncobj", "urllib3", "c
 _cause: ContextVar[str] = ContextVar("cause", default="")
 
 
-@contextlib.contextmanager
-def cause(cause_id: str) -> Iterator[None]:
+def cause(cause_id: str) -> AbstractContextManager[None]:
     """Attach `cause_id` to every record in the block that has no cause of its own."""
-    token = _cause.set(cause_id)
-    try:
-        yield
-    finally:
-        _cause.reset(token)
+    return setting(_cause, cause_id)
 
 
 def configure(settings: LoggingSettings, daemon_id: str, stream: TextIO | None = None) -> None:

@@ -5,24 +5,20 @@ The name is the caller's own claim. It grants nothing, and is recorded in additi
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from urllib.parse import quote
+
+from coordinator.common.runtime.variables import setting
 
 TOKEN_METADATA = "coordinator-for-token"
 
 _token_name = ContextVar("token_name", default="")
 
 
-@contextmanager
-def acting_for(token_name: str) -> Iterator[None]:
+def acting_for(token_name: str) -> AbstractContextManager[None]:
     """Attribute the current task's administrative calls to a token."""
-    previous = _token_name.set(token_name)
-    try:
-        yield
-    finally:
-        _token_name.reset(previous)
+    return setting(_token_name, token_name)
 
 
 def call_options() -> dict[str, tuple[tuple[str, str]]]:

@@ -7,11 +7,12 @@ caller refuse or skip such a value.
 from __future__ import annotations
 
 import json.decoder
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, cast
+
+from coordinator.common.runtime.variables import setting
 
 SCAN_CHARS_MAX = 100_000
 """The most characters that one `str.find` or `str.count` scans, so that a counting thread releases the GIL often."""
@@ -57,14 +58,9 @@ class JsonBudget:
 current_json_budget: ContextVar[JsonBudget | None] = ContextVar("budget", default=None)
 
 
-@contextmanager
-def limited(items_max: int) -> Iterator[None]:
+def limited(items_max: int) -> AbstractContextManager[None]:
     """Make `to_json` in the block raise OverBudget beyond a number of items."""
-    token = current_json_budget.set(JsonBudget(items_max))
-    try:
-        yield
-    finally:
-        current_json_budget.reset(token)
+    return setting(current_json_budget, JsonBudget(items_max))
 
 
 def count_items(text: str) -> int:

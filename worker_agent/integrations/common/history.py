@@ -79,14 +79,6 @@ class Conversation(NamedTuple):
     """Marks the messages as a conversation that `Fitting` may shorten. Set for the task's thread or a chat client."""
 
 
-@dataclass
-class _Block:
-    """The messages of one turn, as a model can read them."""
-
-    position: int
-    messages: list[Json]
-
-
 def _whole_entries(stored: list[Any], key: str) -> list[Json]:
     """Return some consecutive entries of a log, with the large ones put together."""
     entries: list[Json] = []
@@ -222,21 +214,20 @@ class MessageLog:
             if is_whole or has_state or starts[0]["position"] < window.history.last_reset:
                 return [each for each in entries if each.get("turn") not in superseded]
 
-    def _blocks(self, reader: _LogReader) -> list[_Block]:
+    def _blocks(self, reader: _LogReader) -> list[TurnLog]:
         """Return the messages of each turn, with a result for each tool call that an unfinished turn has left open."""
-        blocks: list[_Block] = []
+        blocks: list[TurnLog] = []
         for turn in reader.turns.values():
             if turn is None:
                 last = next((block for block in reversed(blocks) if block.messages), None)
                 if last:
                     last.messages.pop()
                 continue
-            block = _Block(turn.position, list(turn.messages))
-            blocks.append(block)
+            blocks.append(turn)
             if not turn.has_ended:
                 # It may have been about to answer the calls of the turn before it.
                 messages = [each for recent in blocks[-2:] for each in recent.messages]
-                block.messages += self.form.answer(messages, turn.results)
+                turn.messages += self.form.answer(messages, turn.results)
         return blocks
 
     def next_run(self, *, begins: bool = False) -> str:

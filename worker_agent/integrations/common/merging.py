@@ -7,7 +7,6 @@ messages come from the transcript, in the format of Chat Completions, and are co
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
 from typing import Generic
 
 from worker_agent.common.conversation.history import Turn, is_unasked
@@ -16,16 +15,6 @@ from worker_agent.common.conversation.valid_calls import repair_calls
 from worker_agent.runtime.attachments import file_label, positions_with_content, text_message
 from worker_agent.runtime.history import ThreadHistory
 from worker_agent.runtime.llm.dialect import CHAT, Dialect, Json, M
-
-
-@dataclass(kw_only=True)
-class _Selection(Generic[M]):
-    """What the model reads of one turn."""
-
-    stored: list[M]
-    """The stored messages that stay."""
-    added: list[Json]
-    """The chat messages that follow them."""
 
 
 class TurnMerger(Generic[M]):
@@ -62,14 +51,14 @@ class TurnMerger(Generic[M]):
 
     def merge(self, turn: Turn, stored: list[M]) -> list[M]:
         """Return the messages that the model reads for the next turn, given the framework's messages of it."""
-        selection = self._select(turn, stored)
-        kept = self._without_old_files(turn, selection.stored)
+        selected, added = self._select(turn, stored)
+        kept = self._without_old_files(turn, selected)
         answered_ids = self._dialect.results(kept).keys()
 
         # Some providers refuse a call id that occurs twice. Only the ids in chat messages are ours to change.
         self._used_call_ids.update(answered_ids)
-        repair_calls(selection.added, self._used_call_ids)
-        self._held_back += [_with_plain_reply(message) for message in selection.added]
+        repair_calls(added, self._used_call_ids)
+        self._held_back += [_with_plain_reply(message) for message in added]
 
         if kept:  # A turn without stored messages answers no call, so the open ones stay open.
             has_unanswered_calls = not turn.unknown_calls.issubset(answered_ids)
@@ -83,21 +72,22 @@ class TurnMerger(Generic[M]):
 
     # Choosing between the stored messages and the transcript
 
-    def _select(self, turn: Turn, stored: list[M]) -> _Selection[M]:
+    def _select(self, turn: Turn, stored: list[M]) -> tuple[list[M], list[Json]]:
+        """Return the stored messages of a turn that stay, and the chat messages that follow them."""
         transcript = self._transcripts.get(turn.position)
         if transcript is None:
             kept = self._without_blank_ending(stored)
-            return _Selection(stored=kept, added=self._missing_messages(turn, kept))
+            return kept, self._missing_messages(turn, kept)
 
         # The stored messages of a turn that was taken back include the text that was refused or edited away.
         if turn.position in self._taken_back or not self._has_other_results(turn, stored, transcript):
-            return _Selection(stored=[], added=transcript)
+            return [], transcript
 
         # Without those results, the model might repeat a payment. Only the transcript tells how the turn has ended.
         kept = list(stored)
         while self._dialect.role(kept[-1]) == "assistant":
             kept.pop()
-        return _Selection(stored=kept, added=transcript[_reply_start(turn) :])
+        return kept, transcript[_reply_start(turn) :]
 
     def _has_other_results(self, turn: Turn, stored: list[M], transcript: list[Json]) -> bool:
         """Return whether the stored messages have a tool's result that the transcript lacks.

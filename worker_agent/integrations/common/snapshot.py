@@ -163,6 +163,19 @@ def changed_slots(before: Snapshot, after: Snapshot) -> dict[Slot, bool]:
     return {slot: before.get(slot) is after.get(slot) for slot in outermost}
 
 
+def changes_since(before: Snapshot) -> dict[Slot, bool]:
+    """Return `changed_slots` between a snapshot and the present state of its object."""
+    return changed_slots(before, snapshot(before[()], like=before))
+
+
+def find_overlap(changes: Sequence[Change], slots: Sequence[Slot]) -> Slot | None:
+    """Return the path of the first change that is one of `slots`, lies inside one, or contains one."""
+    for changed in map(slot_of, changes):
+        if any(changed[: len(slot)] == slot[: len(changed)] for slot in slots):
+            return changed
+    return None
+
+
 def slot_of(change: Change) -> Slot:
     """Return the path of attribute names and keys that a change applies to."""
     return tuple(change[0])
@@ -222,8 +235,10 @@ def apply(root: object, change: Change) -> None:
     if owner is _MISSING or owner is None:
         return
     if text is None:
-        if old is not _MISSING:
-            _remove(owner, slot[-1])
+        if old is not _MISSING and isinstance(owner, dict):
+            del owner[slot[-1]]
+        elif old is not _MISSING:
+            delattr(owner, slot[-1])
         return
     [value] = ResultType.annotated(_list_hint(root, slot)).decode(text)
     if is_in_place and isinstance(old, dict | set):
@@ -267,13 +282,6 @@ def _is_record(value: object) -> bool:
 
 def _value_at(root: object, slot: Sequence[str]) -> Any:
     return reduce(_child, slot, root)
-
-
-def _remove(owner: Any, name: str) -> None:
-    if isinstance(owner, dict):
-        del owner[name]
-    else:
-        delattr(owner, name)
 
 
 def _child(owner: Any, name: str) -> Any:

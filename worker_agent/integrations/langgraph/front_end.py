@@ -31,5 +31,10 @@ def front_end_tools(front_end: FrontEnd | None) -> list[BaseTool]:
     ]
 
 
+def is_for_page(question: Any) -> bool:
+    """Return whether an interrupt's value is that of a front-end tool."""
+    return isinstance(question, dict) and question == FRONT_END_CALL
+
+
 def _ask(**_: Any) -> Any:
     return interrupt(FRONT_END_CALL)

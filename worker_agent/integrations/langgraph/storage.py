@@ -22,8 +22,8 @@ from weakref import WeakKeyDictionary
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.logs import LogPage
+from coordinator.common.runtime.variables import setting
 from worker_agent.errors import PermanentError
-from worker_agent.integrations.common.steps import setting
 from worker_agent.integrations.langgraph.pieces import Pieces
 from worker_agent.integrations.langgraph.thread import Row, RunInfo, ThreadIndex, pack, unpack
 from worker_agent.runtime.replay.entries.identity import digest

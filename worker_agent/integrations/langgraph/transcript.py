@@ -23,8 +23,8 @@ from langgraph.channels.binop import _get_overwrite
 from langgraph.constants import END, TAG_NOSTREAM
 from langgraph.pregel import Pregel
 
+from coordinator.common.runtime.variables import setting
 from worker_agent.integrations.common.approvals import DENIED
-from worker_agent.integrations.common.steps import setting
 from worker_agent.integrations.langgraph.inputs import as_messages
 from worker_agent.sdk.adapter import TOOL_FAILED, Adapter, Events, ToolCall, message_entry, result_entry
 

@@ -13,6 +13,7 @@ from agents import Agent, RunConfig, Runner, TResponseInputItem
 from pydantic_core import to_jsonable_python
 
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.runtime.variables import setting
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.common import snapshot, steps
 from worker_agent.integrations.common.approvals import Approver, Denials, PendingCall, ask_caller, decide
@@ -121,7 +122,7 @@ class StreamedRun:
                 # Disable tracing in a replay, because the attempt that began this part has uploaded its trace.
                 current.config = replace(config, tracing_disabled=config.tracing_disabled or not token.is_new)
                 options["run_config"] = current.config
-                with steps.setting(current_call, current), steps.setting(steps.is_in_agent_run, True), failing_once():
+                with setting(current_call, current), setting(steps.is_in_agent_run, True), failing_once():
                     if current.stream is not False or has_reader:
                         self._result = current.result = Runner.run_streamed(agent, start, **options)
                     else:

@@ -19,6 +19,7 @@ from agents.tool_context import ToolContext
 from pydantic_core import to_jsonable_python
 
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.runtime.variables import setting
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX
 from worker_agent.errors import Outage, OutcomeUnknown, StepTimeout
 from worker_agent.integrations.common import steps
@@ -177,14 +178,14 @@ class _Invocation:
             return await self._run_as_step(step, shared)
 
     async def _invoke(self) -> _FunctionToolInvocationResult:
-        with steps.setting(current_call, self._inner):
+        with setting(current_call, self._inner):
             return await _invoke_function_tool_with_metadata(**self._call)
 
     async def _run_outside_a_step(self, *, is_ordered: bool) -> _FunctionToolInvocationResult:
         current = self._current
         transcript = current.transcript
         held = transcript.held_by(self._call_id, is_sequential=is_ordered) if transcript else held_calls.get()
-        with Adapter(current.ctx).acting_for_handler(), steps.setting(held_calls, held):
+        with Adapter(current.ctx).acting_for_handler(), setting(held_calls, held):
             result = await self._invoke()
         if transcript and self._inner.has_failed:
             transcript.fail(self._call_id)

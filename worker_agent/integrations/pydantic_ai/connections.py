@@ -78,14 +78,11 @@ class _ServerTools(AbstractToolset[Any]):
         self._connection = connection
         self._prefix = f"{connection.name}_"
         self._session_type = MCPToolset
+        self._outage = f"{connection.title} cannot be reached now, so its tools are missing. Say so if they are needed."
 
     @property
     def id(self) -> str:
         return self._connection.name
-
-    @property
-    def _outage_text(self) -> str:
-        return f"{self._connection.title} cannot be reached now, so its tools are missing. Say so if they are needed."
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
         task = current_context()
@@ -98,7 +95,7 @@ class _ServerTools(AbstractToolset[Any]):
             return {}
         except Exception as error:  # The user's other requests must not fail with this server.
             task.log.warning("left out the tools of %s: %s", self._connection.name, error)
-            notice = ToolDefinition(name=self._prefix + _UNAVAILABLE_TOOL, description=self._outage_text)
+            notice = ToolDefinition(name=self._prefix + _UNAVAILABLE_TOOL, description=self._outage)
             return {notice.name: await self.get_tool_for_tool_def(notice, ctx)}
         tools: dict[str, ToolsetTool[Any]] = {}
         for each in listed.values():
@@ -126,7 +123,7 @@ class _ServerTools(AbstractToolset[Any]):
     ) -> Any:
         name_at_server = (tool.tool_def.metadata or {}).get(_NAME_AT_SERVER)
         if name_at_server is None:  # Only `_UNAVAILABLE_TOOL` has none.
-            raise ToolFailed(self._outage_text)
+            raise ToolFailed(self._outage)
         definition = replace(tool.tool_def, name=name_at_server)
         try:
             async with self._session() as session:

@@ -13,8 +13,8 @@ from typing import TypeVar
 from pydantic_ai import UserError
 
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.runtime.variables import setting
 from worker_agent.common.model_errors import ModelError
-from worker_agent.integrations.common.steps import setting
 from worker_agent.runtime.llm.chat.fallback import first_reply
 from worker_agent.runtime.llm.library.failures import refine
 from worker_agent.runtime.llm.outages import classify

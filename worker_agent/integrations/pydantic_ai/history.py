@@ -19,7 +19,7 @@ from pydantic_ai import durable_exec as durable
 from pydantic_ai import messages as parts
 from pydantic_ai.capabilities import AbstractCapability, WrapRunHandler
 
-from worker_agent.integrations.common import steps
+from coordinator.common.runtime.variables import setting
 from worker_agent.integrations.common.history import Conversation, Format, MessageLog, TurnLog
 from worker_agent.integrations.pydantic_ai.messages import DIALECT, answer_calls, dump, stable_digest, tool_names
 from worker_agent.integrations.pydantic_ai.system_prompt import without_system_prompt
@@ -82,7 +82,7 @@ class History(AbstractCapability[Any]):
         loaded = self._loaded
         self._loaded = None
         turn = TurnLog(self._log, stable_digest(ctx.prompt), base={})
-        with steps.setting(current_turn, RunTurn(ctx.run_id, turn, loaded.source if loaded else None)):
+        with setting(current_turn, RunTurn(ctx.run_id, turn, loaded.source if loaded else None)):
             result = await handler()
         messages = dump(without_system_prompt(result.new_messages()))
         # `run_stream` keeps the results of its last calls to itself. A run that is to be resumed keeps them open.

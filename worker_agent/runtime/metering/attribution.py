@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+from coordinator.common.runtime.variables import setting
 
 if TYPE_CHECKING:
     from worker_agent.runtime.metering.meter import Meter
@@ -37,14 +39,9 @@ if sys.platform != "win32":  # A fork does not run the event loop that the meter
     os.register_at_fork(after_in_child=lambda: current_owner.set(PROCESS))
 
 
-@contextmanager
-def already_metered() -> Iterator[None]:
+def already_metered() -> AbstractContextManager[None]:
     """Exempt the block's HTTP requests from automatic metering, because the caller meters them."""
-    token = is_metered.set(True)
-    try:
-        yield
-    finally:
-        is_metered.reset(token)
+    return setting(is_metered, True)
 
 
 @contextmanager

@@ -12,7 +12,7 @@ import pydantic_ai
 import pytest
 
 from tests.support.servers.scripted_model import call, script
-from worker_agent import App, Context, Outage
+from worker_agent import App, Context, Outage, PermanentError
 from worker_agent.integrations import openai_agents
 from worker_agent.integrations.pydantic_ai import Durability
 from worker_agent.testing import AppTester
@@ -133,9 +133,15 @@ async def test_a_failed_try_is_undone_only_by_a_new_attempt(run_agent: RunAgent,
     assert await shop(run_agent, "tea adds, tea fails", job=job, retries=retries) == expected
 
 
-async def test_a_tool_is_not_refused_for_a_change_beside_its_failed_try(
-    run_agent: RunAgent, retries: int, job: str
+@pytest.mark.parametrize(
+    "lines", ["tea adds, jam adds, tea fails", "tea adds, tea fails, jam adds", "tea adds, jam looks, tea fails"]
+)
+async def test_a_new_attempt_never_repeats_a_change_in_silence(
+    run_agent: RunAgent, retries: int, job: str, lines: str
 ) -> None:
-    assert await shop(run_agent, "jam adds, tea fails, bag adds, tea adds", job=job, retries=retries) == [
-        *("jam", "bag", "tea")
-    ]
+    """The record of the other tool has the change. A step's own retry is the loop that its author has asked for."""
+    if retries:
+        assert (await shop(run_agent, lines, job=job, retries=retries)).count("tea") == 2
+        return
+    with pytest.raises(PermanentError, match=r"act' may have changed (deps|context)\.items twice.*one at a time"):
+        await shop(run_agent, lines, job=job, retries=retries)
