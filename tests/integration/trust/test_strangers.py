@@ -217,7 +217,6 @@ async def test_a_user_who_reads_no_response(site: Site, name: str) -> None:
     await site.check(Attack(WORST_REQUESTS[name].encode(site.attackers_token), 450, Manner.HOLD))
 
 
-@pytest.mark.xfail(reason="see Overload in the known issues", strict=False)
 async def test_a_user_who_sends_turns_on_many_connections(site: Site) -> None:
     await site.check(Attack(closing_request(TURN, site.attackers_token), 1_000, Manner.REPEAT))
 

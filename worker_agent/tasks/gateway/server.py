@@ -18,13 +18,13 @@ from coordinator.common.config.sections.sign_in import SignInSettings
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import ConfigError, CoordinatorError
-from coordinator.common.runtime.http.listener import PUBLIC_PORT, HttpListener, is_admitted
+from coordinator.common.runtime.http.listener import PUBLIC_PORT, HttpListener, identity_of
 from coordinator.common.runtime.http.server import STOP_TIMEOUT_S
 from coordinator.common.tls import audit
 from coordinator.common.tls.credentials import Credentials
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
-from coordinator.fleet.tasks.edge.model import ANONYMOUS_HEADER, INSTANCE_HEADER
+from coordinator.fleet.tasks.edge.model import ANONYMOUS_HEADER, INSTANCE_HEADER, USER_HEADER
 from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.tasks.executor.executor import Executor
 from worker_agent.tasks.gateway.calls.sockets import CallSockets
@@ -49,6 +49,8 @@ LINGER_S = 3.0
 """How long a stopping gateway keeps listening. The rendered proxy configurations need up to two 1 s probes to react."""
 PROBED_WITHIN_S = 30.0
 """A stopping gateway waits `LINGER_S` only if /health was requested this recently. Otherwise it has no proxy."""
+USER_NUMBERS = 2_000_000_000
+"""HAProxy stores 32 bits."""
 
 
 class Gateway:
@@ -158,8 +160,12 @@ class Gateway:
     async def _add_headers(self, request: web.Request, response: web.StreamResponse) -> None:
         response.headers.setdefault("Cache-Control", "no-store")
         response.headers[INSTANCE_HEADER] = self._settings.id
-        if not is_admitted(request):
+        identity = identity_of(request)
+        if identity is None:
             response.headers[ANONYMOUS_HEADER] = "true"
+        elif identity.is_end_user:
+            # Python's hash has a random key, so nobody can choose a name that has another user's number.
+            response.headers[USER_HEADER] = str(2 + hash(identity.caller) % USER_NUMBERS)
         if self._is_leaving and not isinstance(response, web.WebSocketResponse):
             response.force_close()
             response.headers["Connection"] = "close"

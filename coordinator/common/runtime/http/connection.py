@@ -16,7 +16,7 @@ import socket
 import ssl
 import sys
 from collections.abc import Callable
-from typing import cast
+from typing import NamedTuple, cast
 
 from aiohttp import web
 
@@ -63,6 +63,13 @@ class _Phase(enum.Enum):
     CLOSING = enum.auto()
 
 
+class Identity(NamedTuple):
+    """Who has sent a request."""
+
+    caller: str
+    is_end_user: bool
+
+
 class HttpConnection(asyncio.Protocol):
     """An accepted socket. Calls `on_close` once, with the limit that it broke or ""."""
 
@@ -82,8 +89,10 @@ class HttpConnection(asyncio.Protocol):
         """The request whose handler is running."""
         self.caller = ""
         """Who last authenticated on this connection. A proxy shares one between callers."""
+        self.identity: Identity | None = None
+        """Who has sent the latest request, if that is known."""
         self.is_authenticated = False
-        """Whether the latest request has authenticated."""
+        """Whether the latest request has authenticated, and was admitted."""
         self.is_prompt = False
         """Whether small input skips the budget: after a request that has authenticated, or by an exemption."""
         self._socket = connection
@@ -293,6 +302,7 @@ class HttpConnection(asyncio.Protocol):
             self._set_deadline(HEAD_S, f"no complete headers within {HEAD_S:g} s")
         if end >= 0:
             self._enter(_Phase.BODY, 0)
+            self.identity = None
             self.is_authenticated = False
         self.http.data_received(data)
         if self._phase is _Phase.HEAD and self._passed_bytes == HEAD_BYTES_MAX and self._transport:

@@ -26,7 +26,7 @@ from aiohttp.typedefs import Handler
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import InvalidRequest, Overloaded, PayloadTooLarge
 from coordinator.common.runtime.background import BackgroundTasks
-from coordinator.common.runtime.http.connection import PROGRESS_BYTES, HttpConnection
+from coordinator.common.runtime.http.connection import PROGRESS_BYTES, HttpConnection, Identity
 from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.runtime.open_files import open_file_limit
 from coordinator.common.runtime.sockets import accept_forever, listen
@@ -329,6 +329,7 @@ class HttpListener:
         connection = self._connections.get(request.protocol)
         if connection is None or connection.is_authenticated:
             return
+        connection.identity = Identity(caller, is_end_user)
         load = self._loads.get(caller) or _Load(is_end_user)
         has_too_many = is_end_user and load.requests >= USER_REQUESTS_MAX
         has_too_much = request.body_exists and load.body_bytes >= CALLER_BODY_BYTES_MAX
@@ -436,10 +437,10 @@ def queued(request: web.Request, timeout_s: float) -> AbstractAsyncContextManage
     return request.app[_LISTENER]._queue(request, timeout_s)
 
 
-def is_admitted(request: web.Request) -> bool:
-    """Return whether `admit_caller` has accepted a request."""
+def identity_of(request: web.Request) -> Identity | None:
+    """Return whom a request was passed to `admit_caller` as, even if that has refused it."""
     connection = request.app[_LISTENER]._connections.get(request.protocol)
-    return connection is not None and connection.is_authenticated
+    return connection.identity if connection else None
 
 
 async def hold_refusal(request: web.Request, hold_s: float) -> None:

@@ -6,6 +6,7 @@ on another gateway when a connection breaks. Error responses are not retried: ev
 Under overload, a proxy absorbs what costs a gateway CPU time without being work:
 
 - It keeps its connections to the gateways, so a new client costs them no TLS handshake.
+- It limits one user's open requests. Thousands of new connections at once would displace each other at a gateway.
 - Busy is not down. If all gateways look unhealthy, it uses them all, like Envoy's panic mode.
 - HAProxy itself refuses a request that comes again right after a gateway has refused it.
 
@@ -37,6 +38,7 @@ from coordinator.fleet.tasks.edge.model import (
     INSTANCE_HEADER,
     PROXY_KEY_PREFIX,
     SILENCE_S_MAX,
+    USER_HEADER,
     WATCHED_HEADER,
     Edge,
 )
@@ -68,6 +70,8 @@ STRANGERS_PERIOD_S = 1
 """In this time, an address may send `STRANGERS_MAX` requests that have not authenticated. Further ones are queued."""
 QUEUED_PER_S = 100
 """The rate at which the queue is served. A request with a large or chunked body can cost a gateway a TLS handshake."""
+USER_REQUESTS_MAX = 256
+"""One user's open requests. A gateway lets about 150 run or wait, and holds its refusals of the rest."""
 SOCKETS_VARIABLE = "AGENT_SOCKETS"
 """The variable in HAProxy's environment that begins the paths of its socket files."""
 
@@ -107,6 +111,13 @@ map $http_upgrade $agent_connection {{
     default "";
 }}
 
+# The signature of a user token, or of one from a sign-in. A stored token has none.
+map $http_authorization $agent_user_token {{
+    "~\\.([\\w-]{{40}})[^.]*$" $1;
+    default "";
+}}
+limit_conn_zone $agent_user_token zone=agent_users:16m;
+
 upstream agent_backend {{
     least_conn;
     zone agent_backend 1m;
@@ -120,6 +131,9 @@ server {{
 {_indent(settings)}
     client_max_body_size 45m;
     client_header_timeout {HEAD_S:g}s;
+    limit_conn agent_users {USER_REQUESTS_MAX};
+    limit_conn_status 429;
+    limit_conn_log_level info;
 
     proxy_http_version 1.1;
     proxy_set_header Connection $agent_connection;
@@ -164,6 +178,7 @@ def render_haproxy(edge: Edge) -> str:
     servers = [f"server {each.id} {each.address} weight {each.weight} tcp-ut 10s" for each in edge.backends]
     server_options = f"pool-purge-delay 60s init-addr libc,none{backend_tls}"
     stranger_rates = f"gpc0_rate({STRANGERS_PERIOD_S}s),gpc1_rate({STRANGERS_PERIOD_S}s)"
+    response_rules = _indent(_haproxy_response_rules())
     watched_servers = [
         f"server {each.id} {_socket_address(number)} weight {each.weight} track agent_backend/{each.id}"
         for number, each in enumerate(edge.backends, start=1)
@@ -225,11 +240,12 @@ frontend agent_frontend
 {_indent(_haproxy_connection_rules(edge))}
     http-request wait-for-body time {BUFFER_FILL_S:g}s
 {_indent(_haproxy_repeat_rules())}
+{_indent(_haproxy_user_rules())}
 {_indent(_haproxy_stranger_rules())}
     http-request set-header X-Real-IP %[src]
     http-request set-header Idempotency-Key {PROXY_KEY_PREFIX}%[uuid] unless {{ req.fhdr(Idempotency-Key) -m len gt 0 }}
 {_indent(_haproxy_watch_rules())}
-    use_backend agent_refused if was_refused
+    use_backend agent_refused if must_refuse
     use_backend agent_queue if must_queue
 {_indent(_haproxy_backend_rules(edge))}
 
@@ -240,6 +256,7 @@ backend agent_queue
     retry-on conn-failure
     # The time in the queue, and then the time for a response.
     timeout server 120s
+{response_rules}
     server queue {_socket_address("queue")}
 
 frontend agent_dequeued
@@ -256,15 +273,25 @@ backend agent_connections
 backend agent_requests
     stick-table type ipv6 size 1m expire {2 * STRANGERS_PERIOD_S}s store conn_cur,{stranger_rates}
 
+# By token: 1 for a service, or the number of its user.
 backend agent_tokens
     stick-table type string len 40 size 1m expire 10m store gpt0
 
+# The user tokens that no longer count as known, because a request with one has not authenticated.
+backend agent_forgotten
+    stick-table type string len 40 size 1m expire 10m
+
+backend agent_users
+    stick-table type integer size 1m expire 1s store conn_cur
+
 backend agent_backend
+{response_rules}
     option httpchk GET /health
     default-server check inter 1s fall 2 rise 1 {server_options}
 {_indent(servers)}
 
 backend agent_watched
+{response_rules}
     http-request set-header {WATCHED_HEADER} %[date(0,ms)]
     # A gateway that is cut off after its heartbeats has sent junk.
     retry-on conn-failure empty-response junk-response
@@ -272,6 +299,7 @@ backend agent_watched
 {_indent(watched_servers)}
 
 backend agent_unchecked
+{response_rules}
     # A machine whose gateway is only busy still accepts a connection at once. But a TLS handshake must wait for the
     # gateway, and each that is given up makes it busier.
     timeout connect {5 if edge.backends_use_tls else 1}s
@@ -314,6 +342,28 @@ def _haproxy_connection_rules(edge: Edge) -> list[str]:
     ]
 
 
+def _haproxy_response_rules() -> list[str]:
+    """Return each backend's rules that remember a response. A frontend has too few counters to track it too."""
+    was_anonymous = f"{{ var(txn.caller) -m int gt 1 }} {{ res.hdr({ANONYMOUS_HEADER}) -m found }}"
+    return [
+        f"stick store-response var(txn.request) table agent_refused if {{ res.hdr({BUSY_HEADER}) -m found }}",
+        f"stick store-response var(txn.token) table agent_forgotten if {was_anonymous}",
+    ]
+
+
+def _haproxy_user_rules() -> list[str]:
+    """Return the rules that limit a user's open requests, whichever of their known tokens they carry."""
+    return [
+        "http-request set-var(txn.caller) var(txn.token),table_gpt0(agent_tokens)",
+        "http-request set-var(txn.caller) int(0) if { var(txn.token),in_table(agent_forgotten) }",
+        "acl is_user var(txn.caller) -m int gt 1",
+        f"acl has_too_many_open var(txn.caller),table_conn_cur(agent_users) ge {USER_REQUESTS_MAX}",
+        "http-request set-var(txn.must_refuse) bool(true) if was_refused || is_user has_too_many_open",
+        "acl must_refuse var(txn.must_refuse) -m bool",
+        "http-request track-sc2 var(txn.caller) table agent_users if is_user !must_refuse",
+    ]
+
+
 def _haproxy_stranger_rules() -> list[str]:
     """Return the rules that decide whether a request must queue.
 
@@ -327,22 +377,23 @@ def _haproxy_stranger_rules() -> list[str]:
         "http-request set-var(txn.address) src",
         f"http-request set-var(txn.address) src,ipmask(32,{IPV6_SITE_BITS}) unless is_ipv4",
         "# Requests without a known token count against their address, unless they then authenticate.",
-        "http-request set-var(txn.is_stranger) bool(true) unless { var(txn.token),table_gpt0(agent_tokens) eq 1 }",
+        "http-request set-var(txn.is_stranger) bool(true) unless { var(txn.caller) -m int gt 0 }",
         "acl is_stranger var(txn.is_stranger) -m bool",
         "http-request set-var(txn.forgiven) var(txn.address),table_gpc1_rate(agent_requests)",
         f"acl has_too_many_strangers {unforgiven} ge {STRANGERS_MAX}",
         "http-request set-var(txn.must_queue) bool(true) if is_stranger has_too_many_strangers !is_trusted_proxy",
         "acl must_queue var(txn.must_queue) -m bool",
-        "# A queued request still counts as a waiting connection, which limits the queue.",
-        "http-request track-sc1 var(txn.address) table agent_requests unless must_queue",
-        "http-request sc-inc-gpc0(1) if is_stranger !was_refused",
+        "# A queued or held request still counts as a waiting connection, which limits their number.",
+        "http-request track-sc1 var(txn.address) table agent_requests unless must_queue || is_user has_too_many_open",
+        "http-request sc-inc-gpc0(1) if is_stranger !must_refuse",
         f"acl is_from_gateway res.hdr({INSTANCE_HEADER}) -m found",
         f"acl is_anonymous res.hdr({ANONYMOUS_HEADER}) -m found",
         "http-response sc-inc-gpc1(1) if is_stranger is_from_gateway !is_anonymous",
-        "# A token is known while its latest request has authenticated.",
+        "# A service's token is known while its latest request has authenticated.",
         "http-response track-sc2 var(txn.token) table agent_tokens if !is_stranger || is_from_gateway !is_anonymous",
-        "http-response sc-set-gpt0(2) 1 if is_from_gateway !is_anonymous",
-        "http-response sc-set-gpt0(2) 0 if is_anonymous",
+        "http-response sc-set-gpt0(2) 1 if !is_user is_from_gateway !is_anonymous",
+        f"http-response sc-set-gpt0(2) res.hdr_val({USER_HEADER}) if !is_user {{ res.hdr({USER_HEADER}) -m found }}",
+        "http-response sc-set-gpt0(2) 0 if !is_user is_anonymous",
     ]
 
 
@@ -414,7 +465,7 @@ def _haproxy_repeat_rules() -> list[str]:
     with one token that name no user cannot be told apart.
     """
     parts = {
-        "token": "req.fhdr(Authorization)",
+        "token": "req.fhdr(Authorization,1)",  # Of several, a gateway reads the first, and HAProxy the last.
         "url": "url",
         "accept": "req.fhdr(Accept)",
         "thread": "req.fhdr(X-Thread-Id)",
@@ -431,7 +482,6 @@ def _haproxy_repeat_rules() -> list[str]:
         "acl is_turn path_beg /v1/tasks/ /v1/threads/ /v1/chat/completions /v1/ai-sdk/",
         f"http-request set-var(txn.request) method{joined},sha1 if is_turn is_whole",
         "acl was_refused var(txn.request),in_table(agent_refused)",
-        f"http-response track-sc2 var(txn.request) table agent_refused if {{ res.hdr({BUSY_HEADER}) -m found }}",
     ]
 
 

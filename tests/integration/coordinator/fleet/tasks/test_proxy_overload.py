@@ -11,8 +11,9 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from coordinator.client import mint_user_token
 from coordinator.common.config.addresses import split_address
-from coordinator.fleet.tasks.edge.model import ANONYMOUS_HEADER, INSTANCE_HEADER, Backend
+from coordinator.fleet.tasks.edge.model import ANONYMOUS_HEADER, INSTANCE_HEADER, USER_HEADER, Backend
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.forking import run_clusterctl
@@ -282,6 +283,14 @@ async def test_a_gateway_marks_exactly_the_responses_that_haproxy_limits(cluster
             async with http.get(path, headers={"Authorization": f"Bearer {token}"}) as response:
                 assert INSTANCE_HEADER in response.headers
                 assert (ANONYMOUS_HEADER in response.headers) == is_anonymous, path
+                assert USER_HEADER not in response.headers
+
+        numbers = []
+        for user, ttl_s in [("ann", 100), ("ann", 200), ("bob", 100)]:
+            headers = {"Authorization": f"Bearer {mint_user_token(valid, user, ttl_s=ttl_s)}"}
+            async with http.get("/v1/models", headers=headers) as response:
+                numbers.append(int(response.headers[USER_HEADER]))
+        assert numbers[0] == numbers[1] != numbers[2]
 
 
 def test_the_option_for_a_load_balancer_in_front(cluster: LocalCluster) -> None:

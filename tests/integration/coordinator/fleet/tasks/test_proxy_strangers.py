@@ -16,11 +16,12 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from coordinator.common.runtime.open_files import raise_open_file_limit
-from coordinator.fleet.tasks.edge.model import ANONYMOUS_HEADER, INSTANCE_HEADER, Backend
+from coordinator.fleet.tasks.edge.model import ANONYMOUS_HEADER, INSTANCE_HEADER, USER_HEADER, Backend
 from coordinator.fleet.tasks.edge.render import (
     QUEUED_PER_S,
     STRANGERS_MAX,
     STRANGERS_PERIOD_S,
+    USER_REQUESTS_MAX,
     WAITING_CONNECTIONS_MAX,
 )
 from coordinator.local.ports import free_ports
@@ -71,7 +72,8 @@ class Site:
             return web.Response(status=401, headers=anonymous)
         if request.path == "/slow":
             await self.may_answer.wait()
-        return web.Response(headers={INSTANCE_HEADER: "w1"}, body=await request.read())
+        user = {USER_HEADER: token.split()[2]} if token.startswith("valid user ") else {}
+        return web.Response(headers={INSTANCE_HEADER: "w1", **user}, body=await request.read())
 
     async def ask(self, source: str, token: str, *, path: str = "/v1/tasks/chat", forwarded_for: str = "") -> int:
         """Send a request on a new connection, and return its status."""
@@ -149,6 +151,22 @@ async def test_a_backend_may_have_more_open_requests_than_an_address_may_stall(s
     assert set(await asyncio.gather(*requests)) == {200}
 
 
+async def test_a_user_has_only_so_many_open_requests_with_all_their_tokens(site: Site) -> None:
+    first, second, neighbour = "valid user 7 first", "valid user 7 second", "valid user 8"
+    for token in (first, second, neighbour):
+        assert await site.ask(OFFICE, token) == 200
+    requests = [asyncio.create_task(site.ask(OFFICE, first, path="/slow")) for _ in range(USER_REQUESTS_MAX)]
+    await eventually("all are open", lambda: site.arrivals[first] == 1 + len(requests))
+
+    assert await site.ask(OFFICE, second) == 429
+    assert site.arrivals[second] == 1
+    assert await site.ask(OFFICE, neighbour) == 200
+
+    site.may_answer.set()
+    assert set(await asyncio.gather(*requests)) == {200}
+    assert await site.ask(OFFICE, second) == 200
+
+
 @pytest.mark.parametrize(
     ("token", "path", "status"),
     [
@@ -156,18 +174,21 @@ async def test_a_backend_may_have_more_open_requests_than_an_address_may_stall(s
         ("junk", "/health", 200),
         ("junk", "/malformed", 400),
         ("valid once", "/v1/tasks/chat", 401),
+        ("valid user 7", "/v1/tasks/chat", 401),
+        ("junk\r\nAuthorization: valid ann", "/v1/tasks/chat", 401),
     ],
 )
 async def test_a_flood_is_slowed_and_its_neighbours_are_served(site: Site, token: str, path: str, status: int) -> None:
     """No response but an authenticated one makes a token known, and one that has expired is no longer known."""
-    for each in ("valid ann", "valid once"):
+    for each in ("valid ann", "valid once", "valid user 7"):
         assert await site.ask(OFFICE, each) == 200
-    site.expired.add("valid once")
+    site.expired = {"valid once", "valid user 7"}
     assert await site.ask(OFFICE, token, path=path) == status
 
     started_s = time.monotonic()
+    arrived = site.arrivals.total()
     flood = asyncio.gather(*(site.ask(OFFICE, token, path=path) for _ in range(FLOOD_REQUESTS)))
-    await eventually("the flood is queued", lambda: site.arrivals[token] > STRANGERS_MAX + 10)
+    await eventually("the flood is queued", lambda: site.arrivals.total() - arrived > STRANGERS_MAX + 10)
     newcomer = asyncio.create_task(site.ask(OFFICE, "valid bob"))
     assert await site.ask(OFFICE, "valid ann") == 200
     assert await site.ask(ELSEWHERE, "valid carol") == 200
