@@ -6,7 +6,6 @@ import contextlib
 import datetime
 import json
 import os
-import re
 import subprocess
 import time
 from dataclasses import replace
@@ -27,6 +26,8 @@ from coordinator.local.daemons import STOP_TIMEOUT_S, program, running_with
 from coordinator.local.errors import LocalError
 
 JOIN_OPTIONS = ("zone", "weight", "grpc_address", "http_address", "app", "pools", "stateless")
+OWNER_MARK = "# Written by `clusterctl nodes join` for worker "
+"""Begins the configuration of a joined worker, before its id. It is part of the file's format, so it cannot change."""
 
 
 class LocalWorker:
@@ -45,8 +46,10 @@ class LocalWorker:
     def joined_id(self) -> str | None:
         """Return the id of the worker that was joined from this directory, if any."""
         text = self.config.read_text(encoding="utf-8", errors="replace") if self.config.is_file() else ""
-        match = re.match(r"# Written by .* for worker (\S+)\.\n", text)
-        return match[1] if match else None
+        first_line = text.partition("\n")[0]
+        if not first_line.startswith(OWNER_MARK):
+            return None
+        return first_line.removeprefix(OWNER_MARK).removesuffix(".")
 
     def build_config(self, cluster: ClusterConfig, **options: Any) -> ClusterConfig:
         """Add this worker to the cluster's configuration. Raises ConfigError.
@@ -76,7 +79,7 @@ class LocalWorker:
     def save_config(self, config: ClusterConfig) -> None:
         """Write the worker's configuration. Its first line records which worker owns the directory."""
         self.directory.mkdir(parents=True, exist_ok=True)
-        header = f"# Written by `clusterctl nodes join` for worker {self.id}.\n\n"
+        header = f"{OWNER_MARK}{self.id}.\n\n"
         write_durably(self.config, (header + render(config)).encode())
 
     def ensure_certificate(

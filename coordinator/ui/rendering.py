@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from datetime import UTC, datetime
 
 import jinja2
@@ -31,26 +30,6 @@ _WORDS_BY_TONE = {
 TONES = {word: tone for tone, words in _WORDS_BY_TONE.items() for word in words.split(", ")}
 SYMBOLS = {"good": "✓", "busy": "▸", "warn": "▲", "bad": "✕", "idle": "○"}
 """The symbol for each colour category of a status (its *tone*), so that colour is never the only signal."""
-
-_ADVICE = re.compile(r"[;:] (?=(?:add|check|fix|give|if|promote|restart|restore|resume|run|see|start|upgrade|use) )")
-_DEFAULT_STEPS = {
-    "unreachable": "check that its process is running and that its address can be reached",
-    "suspect": "check the worker's process and network; its shards fail over automatically",
-    "active workers are required": "start another worker",
-    "in-sync replicas": "wait for the repair, and follow it with `clusterctl moves list`",
-    "no quorum": "restart the unreachable masters",
-    "no owner": "start a worker with the job's required labels",
-    "alert channel": "check its URL, then run `clusterctl alerts test`",
-    "pool": "run `clusterctl pools list` and `clusterctl scale instances`",
-    "shard": "run `clusterctl rebalance plan` to see what is planned",
-    "": "run `clusterctl events` to see what changed",
-}
-
-
-def split_problem(problem: str) -> tuple[str, str]:
-    """Split a status message into the problem and its next step. If it names no step, choose one by keyword."""
-    what, *advice = _ADVICE.split(problem, maxsplit=1)
-    return what, advice[0] if advice else next(step for words, step in _DEFAULT_STEPS.items() if words in problem)
 
 
 def output_event(output: TaskOutput) -> str:
@@ -101,7 +80,6 @@ def create_environment() -> jinja2.Environment:
         release_content=describe_content,
         share=format_share,
         size=formatting.size,
-        split_problem=split_problem,
         step_label=step_label,
         tone=lambda word: TONES.get(word, "idle"),
         utc=_utc,

@@ -28,7 +28,8 @@ def problems(state: State, now_ms: WallMs) -> list[str]:
     orphans = sorted(job.id for job in JOBS.of(state).values() if not job.owner)
     if orphans:
         have = "job has" if len(orphans) == 1 else "jobs have"
-        found.append(f"{len(orphans)} cron {have} no owner: {format_names(orphans)}")
+        advice = "start a worker with the required labels"
+        found.append(f"{len(orphans)} cron {have} no owner: {format_names(orphans)}; {advice}")
     found += _blocked_drains(state)
     failed = failing_jobs(state)
     if failed:

@@ -293,7 +293,9 @@ def _master_problems(masters: Sequence[cluster_pb2.Master], *, is_bootstrapped: 
         if voting < majority:
             # Promoting a learner needs a quorum, which is impossible if too few voters remain.
             is_lost = len(masters) - len(learners) < majority
-            advice = ": restore the lost data directories, or run `clusterctl restore masters`" if is_lost else ""
+            advice = "; restart the unreachable masters"
+            if is_lost:
+                advice = ": restore the lost data directories, or run `clusterctl restore masters`"
             found.append(
                 f"no quorum: only {voting} of {len(masters)} masters {'vote' if learners else 'respond'}; changes "
                 f"require {majority}{advice}"
@@ -579,7 +581,8 @@ def _node_problem(node: Node, inputs: StatusInputs, *, has_shards: bool) -> Work
         return format_duration(max(0, inputs.now_ms - since_ms) / 1_000)
 
     if node.is_suspect:
-        return problem("suspect", f"is suspect: no heartbeat for {age(node.suspect_since_ms)}")
+        predicate = f"is suspect: no heartbeat for {age(node.suspect_since_ms)}"
+        return problem("suspect", predicate, "check its process and network")
     if node.is_slow:
         predicate = f"was taken out of replication {age(node.slow_since_ms)} ago: {node.slow_reason}"
         return problem("slow", predicate, "it returns by itself once it is fast again")

@@ -110,7 +110,8 @@ class Operator:
             return found is not None and cause in found[1]
 
         wait_until(lambda: is_first(self.clusterctl("status"), "critical: ", " critical: | warning: "), cause)
-        wait_until(lambda: is_first(self.overview("Health"), r".*? attention .*?✕ critical ", " Next: "), cause)
+        before, after = r".*? attention .*?✕ critical ", " ✕ critical | ▲ warning | ▸ in progress "
+        wait_until(lambda: is_first(self.overview("Health"), before, after), cause)
 
     def wait_until_well(self) -> None:
         """Wait until no problem is left. Successful work is the evidence that ends an alert about errors."""

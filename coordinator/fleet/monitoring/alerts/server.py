@@ -78,7 +78,8 @@ def _register_metrics(context: MetricsContext) -> None:
 def _problems(state: State, now_ms: WallMs) -> Iterator[str]:
     for channel in channel_views(state):
         if channel.error:
-            yield f"alert channel {channel.name} is failing: {channel.error}"
+            advice = "check its URL, then run `clusterctl alerts test`"
+            yield f"alert channel {channel.name} is failing: {channel.error}; {advice}"
     for rule in RULES.sorted_rows(state):
         for key, problem in find_problems(rule):
             yield f"alert rule {rule.name} is invalid in this release: {key} {problem}"

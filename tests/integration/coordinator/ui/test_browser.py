@@ -336,7 +336,7 @@ async def test_locate_drain_and_kill_a_worker(page: Page, cluster: LocalCluster,
     cluster.kill("w3")
     await expect(row(page, "Workers", "w3")).to_contain_text("unreachable")
     await click(page, "Overview")
-    await expect(card(page, "Health")).to_contain_text("Next: restart it")
+    await expect(card(page, "Health")).to_contain_text("; restart it")
 
 
 async def test_leader_change_and_outage(page: Page, cluster: LocalCluster) -> None:

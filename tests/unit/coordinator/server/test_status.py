@@ -116,7 +116,7 @@ def test_unreachable_master_reports_the_remaining_fault_tolerance() -> None:
     two = replace(ALL_WELL, masters=[master("m1"), master("m2", "x"), master("m3", "x")])
     assert problems(whole_cluster(), two) == [
         "master m2 at m2.example:7101 is unreachable: x; master m3 at m3.example:7101 is unreachable: x; "
-        "no quorum: only 1 of 3 masters respond; changes require 2"
+        "no quorum: only 1 of 3 masters respond; changes require 2; restart the unreachable masters"
     ]
 
 
@@ -150,7 +150,8 @@ def test_learner_is_reported() -> None:
     assert problems(whole_cluster(), one) == [said, "one more master failure will lose quorum"]
     assert len(problems(State(), one)) == 1
     two = replace(ALL_WELL, masters=[master("m1"), learner, master("m3", "x")])
-    assert problems(whole_cluster(), two)[1:] == [said, "no quorum: only 1 of 3 masters vote; changes require 2"]
+    no_quorum = "no quorum: only 1 of 3 masters vote; changes require 2; restart the unreachable masters"
+    assert problems(whole_cluster(), two)[1:] == [said, no_quorum]
     most = replace(ALL_WELL, masters=[master("m1"), learner, learner])
     assert problems(whole_cluster(), most)[-1].endswith("or run `clusterctl restore masters`")
 
@@ -178,7 +179,7 @@ def test_unavailable_shards_name_their_suspect_worker() -> None:
     state = with_node(whole_cluster(), node("w1", suspect_since_ms=WallMs(NOW - 3_000)))
     assert problems(state, ALL_WELL) == [
         "1 shard unavailable: 1; restart w1, or see `clusterctl shards recover --help` if the data is gone",
-        "worker w1 is suspect: no heartbeat for 3.0 s",
+        "worker w1 is suspect: no heartbeat for 3.0 s; check its process and network",
     ]
 
 
@@ -200,7 +201,7 @@ def test_a_worker_that_cannot_write() -> None:
         "its primaries fail over to writable replicas"
     ]
     state = with_node(whole_cluster(), node("w1", suspect_since_ms=WallMs(NOW - 3_000)))
-    assert "worker w1 is suspect: no heartbeat for 3.0 s" in problems(state, full)
+    assert "worker w1 is suspect: no heartbeat for 3.0 s; check its process and network" in problems(state, full)
 
 
 def test_under_replication_is_reported_with_its_cause() -> None:
@@ -270,7 +271,10 @@ def test_jobs_without_owner_refusals_and_pauses() -> None:
         settings=ClusterSettings(replicas=2, rebalance_paused=True, cron_paused=True),
     )
     found = problems(state, replace(ALL_WELL, refusals=("shard 1 stays: no zone is free",)))
-    assert found[::2] == ["1 cron job has no owner: loop_01", "shard 1 stays: no zone is free"]
+    assert found[::2] == [
+        "1 cron job has no owner: loop_01; start a worker with the required labels",
+        "shard 1 stays: no zone is free",
+    ]
     assert [sentence.split(" ")[0] for sentence in found[1::2]] == ["all", "rebalancing"]
 
 

@@ -32,7 +32,7 @@ from coordinator.features.auth.tokens.model import Token
 from coordinator.fleet.monitoring.planning.answer import plan_capacity
 from coordinator.ui.cache import ReadCache
 from coordinator.ui.charts import scaling_figure
-from coordinator.ui.rendering import create_environment, split_problem
+from coordinator.ui.rendering import create_environment
 from coordinator.ui.ring import SEGMENTS, owner_paths
 from coordinator.ui.routing import PageRoute, View
 from coordinator.ui.security import User
@@ -76,13 +76,6 @@ def test_the_ring_has_a_bounded_number_of_arcs(shards: int, arcs: int) -> None:
     """One shard is two half circles, and many are sampled."""
     paths = owner_paths([Shard(lo=(index << 64) // shards, primary=f"w{index % 99}") for index in range(shards)])
     assert "".join(paths.values()).count("A") == arcs
-
-
-def test_every_problem_has_a_next_step() -> None:
-    """The message's own advice wins over the default."""
-    assert split_problem("w1 is down; restart it") == ("w1 is down", "restart it")
-    assert split_problem("2 active workers are required, found 1")[1] == "start another worker"
-    assert "clusterctl events" in split_problem("something new")[1]
 
 
 async def test_a_copy_in_progress_and_a_forecast() -> None:
