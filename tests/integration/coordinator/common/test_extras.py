@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from coordinator.common.config.loader import render
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.extras import EXTRA_MODULES
 from coordinator.local.local_cluster import make_config
+from tests.support.app_cluster import app_cluster
+from tests.support.waiting import wait_until
 
 HIDE_EXTRAS = f"import sys; sys.modules.update(dict.fromkeys({EXTRA_MODULES['server']}))\n"
 POOL = "[scaling.pools.default]\ninstances_max = 2\n"
@@ -65,6 +69,26 @@ def test_a_missing_extra_is_one_line_at_start_up(
     assert done.returncode == 1
     assert f"{what} needs the {extra} extra" in line
     assert line.endswith(f"run `pip --python {sys.executable} install 'fleet-coordinator[{extra}]'`")
+
+
+@pytest.mark.full
+def test_the_status_names_a_plain_worker_once_the_cluster_has_an_app(tmp_path: Path) -> None:
+    """It has no app itself, so it starts. But it cannot check the arguments of the tasks in its shards."""
+    (tmp_path / "sitecustomize.py").write_text(f"import sys\nif 'w2' in sys.orig_argv:\n    {HIDE_EXTRAS}")
+
+    def with_plain_worker(config: ClusterConfig) -> ClusterConfig:
+        with_app, plain = config.workers
+        return replace(config, worker=replace(config.worker, app=""), workers=(with_app, replace(plain, app="")))
+
+    with app_cluster(tmp_path, change=with_plain_worker) as cluster:
+        client = cluster.client()
+
+        def find_warnings() -> list[str]:
+            return [each for each in client.status().problems if "needs the worker extra" in each]
+
+        [warning] = wait_until(find_warnings, "the status has the warning")
+    assert "w2 refuses the tasks of its shards" in warning
+    assert warning.endswith("install 'fleet-coordinator[worker]'`")
 
 
 @pytest.mark.parametrize(
