@@ -8,7 +8,7 @@ from tools.benchmarks.overload.clients import Exchange, Response
 from tools.benchmarks.overload.load import P0_PER_S
 from tools.benchmarks.overload.report import Report
 from tools.benchmarks.overload.turn import Turn, User, arrival_times
-from tools.benchmarks.page.overload import ROWS
+from tools.benchmarks.page.overload import WITH_CRITICAL_WORK
 from tools.benchmarks.turn.systems import TurnError
 
 ANN = User("ann", "secret")
@@ -28,9 +28,8 @@ def test_arrivals_are_spread_over_the_whole_time() -> None:
 
 
 def test_every_scenario_with_critical_work_has_300_calls() -> None:
-    for row in ROWS:
-        for name in row.cases:
-            assert len(arrival_times(P0_PER_S, begun_s=0, duration_s=SCENARIOS[name].duration_s)) >= 300, name
+    for name in WITH_CRITICAL_WORK:
+        assert len(arrival_times(P0_PER_S, begun_s=0, duration_s=SCENARIOS[name].duration_s)) >= 300, name
 
 
 def test_goodput_counts_whole_replies_that_began_and_ended_in_time() -> None:

@@ -1,5 +1,7 @@
 """The page of benchmarks, which is generated from the records."""
 
+import re
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from xml.etree import ElementTree
@@ -9,12 +11,26 @@ import pytest
 from tools.benchmarks import records
 from tools.benchmarks.availability.faults import FAULTS
 from tools.benchmarks.overload.benchmark import SCENARIOS
+from tools.benchmarks.page import overload, peers
 from tools.benchmarks.page.render import render_benchmarks, render_front_page
-from tools.benchmarks.records import FRONT_PAGE, PAGE, RECORDED, SCALING_CHART, Origin, Record, RecordError
+from tools.benchmarks.page.scaling import LOAD_LABELS
+from tools.benchmarks.page.selection import Selection
+from tools.benchmarks.records import (
+    FRONT_PAGE,
+    PAGE,
+    RATIOS_CHART,
+    RECORDED,
+    SCALING_CHART,
+    Origin,
+    Record,
+    RecordError,
+)
 from tools.benchmarks.result import OURS, Result
+from tools.benchmarks.scaling.rise import RISES
 from tools.dev.environment import ROOT
 
 ORIGIN = Origin(commit="a" * 40, date="2027-01-01", python="3.11.2", cpu="Some CPU", cores=2)
+NUMBER = re.compile(r"\d[\d,.]*(?:e[-+]\d+)?")
 
 
 def record_of(*results: Result) -> Record:
@@ -25,11 +41,98 @@ def page_of(*results: Result) -> str:
     return render_benchmarks([record_of(*results)])[PAGE]
 
 
+def chart_of(*results: Result) -> str:
+    return render_benchmarks([record_of(*results)])[RATIOS_CHART]
+
+
+def rows_of(page: str) -> Iterator[dict[str, str]]:
+    """Yield each row of each table, by heading."""
+    for block in page.split("\n\n"):
+        if block.startswith("|"):
+            headings, _, *rows = [line[2:-2].split(" | ") for line in block.splitlines()]
+            yield from (dict(zip(headings, row, strict=True)) for row in rows)
+
+
+def committed_results() -> list[Result]:
+    return [result for record in records.load(ROOT) for result in record.results]
+
+
 def test_the_committed_page_and_charts_show_the_committed_records() -> None:
     for path, content in render_benchmarks(records.load(ROOT)).items():
         assert (ROOT / path).read_text(encoding="utf-8") == content, "run tools/generate"
     front_page = (ROOT / FRONT_PAGE).read_text(encoding="utf-8")
     assert render_front_page(records.load(ROOT), front_page) == front_page, "run tools/generate"
+
+
+@pytest.mark.parametrize("late_percent", [None, 0, 2])
+def test_a_cell_has_one_number_and_an_objective_one_short_condition(late_percent: float | None) -> None:
+    """Check the committed records, both as they are and with a result for every rise."""
+    results = committed_results()
+    if late_percent is not None:
+        results = [each for each in results if each.name != "scaling" or "load" not in each.params]
+        for load in RISES:
+            results += rise_of(load, late_percent=late_percent)
+
+    rows = list(rows_of(page_of(*results)))
+    assert len(rows) > 50
+    for row in rows:
+        assert " / " not in " ".join([*row.keys(), *row.values()]), row
+        assert len(row.get("Condition", "").split()) <= 12, row
+        # The label, the target and the condition describe a result, and may need several numbers for that.
+        _, *headings = row
+        for heading in set(headings) - {"Target", "Condition"}:
+            assert len(NUMBER.findall(row[heading])) <= 1, row
+
+
+def test_every_peer_has_a_row_and_every_loss_a_bar() -> None:
+    results = committed_results()
+    run = Selection(results)
+    tables = "\n".join(line for line in page_of(*results).splitlines() if line.startswith("|"))
+    texts = [each.text for each in ElementTree.fromstring(chart_of(*results)).findall("{*}text")]
+    for comparison in peers.against_the_best(run):
+        assert f"| {comparison.peer} |" in tables
+        if comparison.is_loss:
+            assert f"{comparison.label}: {comparison.peer}" in texts
+
+
+def test_a_lesser_measure_has_a_row_only_if_the_chart_cannot_show_its_ratio() -> None:
+    def reads(ours_per_s: float) -> list[Result]:
+        rates = {OURS: ours_per_s, "redis-durable": 4}
+        return [Result("state", system, "gets_per_s", rate, "", {"clients": 64}) for system, rate in rates.items()]
+
+    assert "Reads a second" in chart_of(*reads(2))
+    assert "Reads a second" not in page_of(*reads(2))
+    assert "| Reads a second, from 64 clients | **0** | 4 |" in page_of(*reads(0))
+    assert ">∞<" in chart_of(*reads(0))
+
+
+def test_the_page_knows_every_scenario_of_the_benchmarks() -> None:
+    assert {*overload.LABELS, "short"} == SCENARIOS.keys()
+    assert LOAD_LABELS.keys() == RISES.keys()
+
+
+@pytest.mark.parametrize(
+    ("changes", "cells"),
+    [
+        ({}, None),
+        ({"first_token_ms": 2_001}, "5 | **2,001** | 400 | 0"),
+        ({"p0_ms": 501}, "5 | 900 | **501** | 0"),
+        ({"lost": 1}, "5 | 900 | 400 | **1**"),
+        ({"goodput": None}, "**No result** | 900 | 400 | 0"),
+    ],
+)
+def test_a_lesser_overload_has_a_row_only_if_something_went_wrong(
+    changes: dict[str, float | None], cells: str | None
+) -> None:
+    values: dict[str, float | None] = {"goodput": 0.5, "first_token_ms": 900, "p0_ms": 400, "lost": 0, **changes}
+    params = {"topology": "one-worker", "scenario": "grpc", "of": "p99"}
+    results = [Result("overload", OURS, name, value, "", params) for name, value in values.items() if value is not None]
+    capacity = Result("overload", OURS, "capacity_per_s", 10, "", {"topology": "one-worker"})
+    page = page_of(capacity, *results)
+    if cells is None:
+        assert overload.LABELS["grpc"] not in page
+    else:
+        assert f"| {overload.LABELS['grpc']} | {cells} |" in page
 
 
 def test_a_readme_without_a_place_for_the_objectives_is_refused() -> None:
@@ -65,22 +168,24 @@ def test_records_that_overlap_or_are_of_different_commits_are_refused(tmp_path: 
 
 
 @pytest.mark.parametrize(
-    ("metric", "cells"),
-    [("lateness_ms", "| **8** / **No result** | 2 / 2 |"), ("launches_per_s", "| 8 / **No result** | 4 / 4 |")],
+    ("metric", "job", "cells"),
+    [("lateness_ms", {"job": "task"}, "p50, ms | **8** | 2 |"), ("launches_per_s", {}, "a second | 8 | 4 |")],
 )
-def test_a_loss_against_the_best_variant_of_a_peer_is_bold(metric: str, cells: str) -> None:
-    params = {"leader": "steady", "start": "burst", "of": "p50", "workers": "real"}
+def test_a_loss_against_the_best_variant_of_a_peer_is_bold(metric: str, job: dict[str, str], cells: str) -> None:
+    params = {"leader": "steady", "start": "burst", "of": "p50", "workers": "real", **job}
     values = {OURS: 8, "apscheduler-cron": 4, "apscheduler-interval": 2}
     assert cells in page_of(*(Result("cron", system, metric, value, "", params) for system, value in values.items()))
 
 
 def test_commands_and_task_jobs_are_each_compared_with_the_peers() -> None:
-    page = page_of(
+    results = (
         Result("cron", OURS, "launches_per_s", 8, "", {"workers": "real"}),
         Result("cron", OURS, "launches_per_s", 2, "", {"workers": "real", "job": "task"}),
         Result("cron", "celery", "launches_per_s", 4, "", {"workers": "real"}),
     )
-    assert "| Cron launches a second (commands / tasks) | 8 / **2** |" in page
+    assert "| Cron commands launched a second | 8 | **No result** | 4 |" in page_of(*results)
+    comparisons = peers.against_the_best(Selection(results))
+    assert [each.label for each in comparisons if each.is_loss] == ["Cron tasks launched a second"]
 
 
 def test_a_trace_on_which_the_peer_is_better_is_counted_and_the_worst_is_shown() -> None:
@@ -90,34 +195,30 @@ def test_a_trace_on_which_the_peer_is_better_is_counted_and_the_worst_is_shown()
         for trace, values in changes.items()
         for system, value in zip((OURS, "hpa_equal_cost"), values, strict=True)
     ]
-    assert "| Changes of size | **Worse on 2 of 3 traces**, at worst our 4 against 1 |" in page_of(*results)
+    assert "| Changes of size | HPA | 3 | **2** | **No result** |" in page_of(*results)
+    assert "Changes of size with the default pool, on the worst trace: HPA" in chart_of(*results)
+    assert ">4.0x<" in chart_of(*results)
 
 
 WITH_CRITICAL_WORK = [name for name in SCENARIOS if name not in ("burst", "short")]
 
 
 @pytest.mark.parametrize(
-    ("delays_ms", "verdict", "conditions"),
+    ("delays_ms", "cells", "met_count"),
     [
-        (dict.fromkeys(WITH_CRITICAL_WORK, 400), "Met", "holds in 23 of 23"),
-        (
-            {**dict.fromkeys(WITH_CRITICAL_WORK, 400), "nginx-retry": 501},
-            "**Missed**",
-            "holds in 22 of 23 scenarios, with at most 400 ms. The misses: refused users retry at once (behind nginx)",
-        ),
-        ({"5": 400}, "**Not shown**", "holds in 1 of 23"),
+        (dict.fromkeys(WITH_CRITICAL_WORK, 400), "400 ms | Met", 23),
+        ({**dict.fromkeys(WITH_CRITICAL_WORK, 400), "nginx-retry": 501}, "**501** ms | **Missed**", 22),
+        ({"5": 400}, "400 ms | **Not shown**", 1),
     ],
 )
-def test_the_response_time_must_hold_in_every_scenario(
-    delays_ms: dict[str, float], verdict: str, conditions: str
-) -> None:
+def test_the_response_time_must_hold_in_every_scenario(delays_ms: dict[str, float], cells: str, met_count: int) -> None:
     results = [
         Result("overload", OURS, "p0_ms", delay_ms, "", {"topology": "one-worker", "scenario": name, "of": "p99"})
         for name, delay_ms in delays_ms.items()
     ]
     page = page_of(*results)
-    assert f"in the worst scenario | {verdict} |" in page
-    assert conditions in page
+    assert f"for critical work | {cells} |" in page
+    assert f"met its target in {met_count} of 23 scenarios" in page
 
 
 def availability_of(caller: str, *, fault: str = "kill-worker", **values: float) -> list[Result]:
@@ -133,11 +234,11 @@ def counters_with(*, ran_twice: int) -> list[Result]:
 @pytest.mark.parametrize(
     ("requests", "bad", "counters", "cells"),
     [
-        (30_000, 3, counters_with(ran_twice=0), "| 99.99 % of 30,000 requests | Met |"),
-        (30_000, 4, counters_with(ran_twice=0), "| **99.9867** % of 30,000 requests | **Missed** |"),
-        (30_000, 0, counters_with(ran_twice=1), "| 100 % of 30,000 requests | **Missed** |"),
-        (30_000, 0, [], "| 100 % of 30,000 requests | **Not shown** |"),
-        (2_000, 0, counters_with(ran_twice=0), "| 100 % of 2,000 requests | **Not shown** |"),
+        (30_000, 3, counters_with(ran_twice=0), "| 99.99 % | Met |"),
+        (30_000, 4, counters_with(ran_twice=0), "| **99.9867** % | **Missed** |"),
+        (30_000, 0, counters_with(ran_twice=1), "| 100 % | **Missed** |"),
+        (30_000, 0, [], "| 100 % | **Not shown** |"),
+        (2_000, 0, counters_with(ran_twice=0), "| 100 % | **Not shown** |"),
     ],
 )
 def test_only_a_whole_run_meets_the_objective_of_availability(
@@ -148,12 +249,13 @@ def test_only_a_whole_run_meets_the_objective_of_availability(
     assert cells in page_of(*counted, *not_counted, *counters)
 
 
-@pytest.mark.parametrize("bad", [0, 1])
-def test_the_objective_of_availability_admits_the_failures_that_it_does_not_count(bad: int) -> None:
-    counted = availability_of("haproxy", requests=30_000, bad_requests=1)
-    not_counted = availability_of("nginx", requests=3_000, bad_requests=bad)
-    is_admitted = "Through nginx or Traefik, some requests failed" in page_of(*counted, *not_counted)
-    assert is_admitted == bool(bad)
+@pytest.mark.parametrize(("caller", "proxy"), [("nginx", "nginx"), ("traefik-stream", "Traefik")])
+def test_the_failures_that_the_objective_of_availability_does_not_count_have_a_row(caller: str, proxy: str) -> None:
+    counted = availability_of("haproxy", requests=30_000, bad_requests=0)
+    not_counted = availability_of(caller, requests=3_000, bad_requests=3)
+    page = page_of(*counted, *not_counted)
+    assert "| Only with our client or HAProxy" in page
+    assert f"| HTTP through {proxy} | 3,000 | **3** | **99.9** |" in page
 
 
 def test_the_estimate_for_a_year_counts_every_fault_for_the_worse_caller() -> None:
@@ -177,22 +279,15 @@ def rise_of(load: str, *, latency_s: float = 30, percent: float = 72, late_perce
 @pytest.mark.parametrize(
     ("compute", "latency", "utilization"),
     [
-        (
-            rise_of("compute", latency_s=45, percent=63),
-            "45 s | Met",
-            "63 to 72 %, with up to 0 % refused or late | Met",
-        ),
-        (
-            rise_of("compute", latency_s=61, percent=52),
-            "**61** s | **Missed**",
-            "**52** to 72 %, with up to 0 % refused or late | **Missed**",
-        ),
+        (rise_of("compute", latency_s=45, percent=63), "45 s | Met", "63 % | Met"),
+        (rise_of("compute", latency_s=61, percent=52), "**61** s | **Missed**", "**52** % | **Missed**"),
+        (rise_of("compute", percent=81), "30 s | Met", "**81** % | **Missed**"),
         (
             rise_of("compute", late_percent=2),
             "30 s | Met",
-            "72 to 72 %, with up to **2** % refused or late | **Missed**",
+            "72 % | **Missed** | Up to **2** % of the requests were refused or late",
         ),
-        ([], "**No result** | **Not shown**", "72 to 72 %, with up to 0 % refused or late | **Not shown**"),
+        ([], "**No result** | **Not shown**", "72 % | **Not shown**"),
     ],
 )
 def test_the_worst_load_decides_the_objectives_of_autoscaling(
@@ -204,9 +299,9 @@ def test_the_worst_load_decides_the_objectives_of_autoscaling(
 
 
 def test_the_chart_has_a_point_for_each_result() -> None:
-    overload = Result("overload", "aiohttp", "goodput", 0, "C", {"topology": "one-worker", "scenario": "5"})
+    goodput = Result("overload", "aiohttp", "goodput", 0, "C", {"topology": "one-worker", "scenario": "5"})
     growth = Result("growth", OURS, "emulated_capacity_per_s", 15, "1/s", {"shape": "one-copy-4"})
-    chart = render_benchmarks([record_of(overload), record_of(growth)])[SCALING_CHART]
+    chart = render_benchmarks([record_of(goodput), record_of(growth)])[SCALING_CHART]
     assert len(ElementTree.fromstring(chart).findall("{*}circle")) == 2
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from tools.benchmarks.availability.report import LIMIT_S
 from tools.benchmarks.page import targets
 from tools.benchmarks.page.selection import Selection
-from tools.benchmarks.page.tables import NO_RESULT, ZERO, bold_if, cell, cells, table
+from tools.benchmarks.page.tables import NO_RESULT, ZERO, bold_if, cell, table
 
 YEAR_S = 365 * 24 * 3_600
 CALLERS = {
@@ -72,7 +72,7 @@ def callers(run: Selection) -> str:
         "Requests",
         "Failed or late",
         "Answered in time, %",
-        "Longest delay, s (fault / planned change)",
+        "Longest delay, s",
         "Estimate for a year, %",
         "The same if every delay were an outage, %",
     ]
@@ -93,7 +93,7 @@ def _format_caller(results: Selection) -> list[str]:
         cell(requests),
         cell(bad, ZERO),
         percent_cell(answered),
-        cells(results.highest("delay_s_max", kind=kind) for kind in ("unplanned", "planned")),
+        cell(results.highest("delay_s_max")),
         percent_cell(_estimate_year(results, "lost_s", other_faults_s=late_s)),
         percent_cell(_estimate_year(results, "delay_s_max", other_faults_s=delayed_s)),
     ]

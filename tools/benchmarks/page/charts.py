@@ -7,9 +7,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
 
-from tools.benchmarks.page.peers import LOAD_MULTIPLES, Comparison
+from tools.benchmarks.page.overload import one_worker
+from tools.benchmarks.page.peers import Comparison
 from tools.benchmarks.page.selection import Selection
 from tools.benchmarks.result import OURS
+
+LOAD_MULTIPLES = ("1", "2", "5", "10")
 
 BLUE = "#0072b2"
 ORANGE = "#c45200"
@@ -51,7 +54,7 @@ class Plot:
 
 def draw_scaling(run: Selection) -> str:
     """Draw overload and growth side by side."""
-    curve = run.benchmark("overload").where(topology="one-worker")
+    curve = one_worker(run)
     shapes = run.benchmark("growth")
 
     def goodput(system: str) -> dict[float, float | None]:
@@ -120,11 +123,11 @@ def _ticks(highest: float) -> list[float]:
 
 def draw_ratios(comparisons: Sequence[Comparison]) -> str:
     """Draw a bar for each comparison, on a logarithmic axis on which losses point left."""
-    bars = [(each, each.advantage) for each in comparisons if each.advantage is not None and each.advantage > 0]
+    bars = [(each, each.advantage) for each in comparisons if each.advantage is not None and each.advantage >= 0]
     bottom = BARS_TOP + ROW_HEIGHT * len(bars)
 
     def position(advantage: float) -> float:
-        decades = max(-1.9, min(1.6, math.log10(advantage)))  # Leaves room for the labels.
+        decades = math.log10(max(1 / 80, min(40, advantage)))  # Leaves room for the labels.
         return EVEN_X + DECADE_WIDTH * decades
 
     elements = [
@@ -142,7 +145,8 @@ def draw_ratios(comparisons: Sequence[Comparison]) -> str:
         elements.append(_text(f"{comparison.label}: {comparison.peer}", LABEL_X, y + 11, anchor="end"))
         elements.append(f'<path d="M{EVEN_X} {y + 7}H{x:.1f}" stroke="{color}" stroke-width="14"/>')
         if comparison.is_loss:
-            elements.append(_text(f"{1 / advantage:.1f}x", x - 4, y + 11, anchor="end"))
+            times = f"{1 / advantage:.1f}x" if advantage else "∞"
+            elements.append(_text(times, x - 4, y + 11, anchor="end"))
         else:
             elements.append(_text(f"{advantage:.1f}x", x + 4, y + 11, anchor="start"))
     title = "Our results against the best peer's"

@@ -2,106 +2,81 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from tools.benchmarks.page import targets
-from tools.benchmarks.page.selection import Selection, difference, percent, ratio
-from tools.benchmarks.page.tables import ANY, Target, cells, table, with_cases
+from tools.benchmarks.page.selection import Selection, difference, maximum, percent, ratio
+from tools.benchmarks.page.tables import ANY, Target, cell, table
 
 
 class Figure(NamedTuple):
     """A row."""
 
     label: str
-    values: Mapping[str, float | None]
-    """By the name of their case. A single case has the empty name."""
+    value: float | None
     target: Target = ANY
 
 
 def figure_table(figures: Iterable[Figure]) -> str:
-    """Format figures, with a column for the targets if they have any."""
+    """Format figures, with a column for the targets if they all have one."""
     figures = list(figures)
-    rows = [[with_cases(each.label, each.values), cells(each.values.values(), each.target)] for each in figures]
-    if all(each.target == ANY for each in figures):
-        return table(["Measure", "Result"], rows)
-    judged = [[*row, str(each.target)] for row, each in zip(rows, figures, strict=True)]
-    return table(["Measure", "Result", "Target"], judged)
+    if any(each.target == ANY for each in figures):
+        return table(["Measure", "Result"], [[each.label, cell(each.value, each.target)] for each in figures])
+    rows = [[each.label, cell(each.value, each.target), str(each.target)] for each in figures]
+    return table(["Measure", "Result", "Target"], rows)
 
 
 def voice(run: Selection) -> Iterator[Figure]:
     """Yield the delays of the most urgent class."""
-    calls = run.benchmark("calls").where(of="p99")
-    for users, load in ((0, "an idle cluster"), (50, "50 users streaming")):
-        delays_ms = {
-            "1 worker": calls.value("first_token_delay_ms", users=users, workers=1),
-            "3 workers": calls.value("first_token_delay_ms", users=users, workers=3),
-        }
-        yield Figure(f"From a caller's last word to the first token, with {load}, p99, ms", delays_ms, targets.VOICE_MS)
+    calls = run.benchmark("calls").where(of="p99", users=50)
+    call_ms = maximum(*(calls.value("first_token_delay_ms", workers=workers) for workers in (1, 3)))
+    yield Figure("From a caller's last word to the first token, p99, ms", call_ms, targets.VOICE_MS)
     over_http_ms = run.benchmark("stream").value("first_token_ms", group="P0", of="p99")
-    label = "A critical turn's first token over HTTP, with 50 users streaming, p99, ms"
-    yield Figure(label, {"": over_http_ms}, targets.VOICE_MS)
+    yield Figure("A critical turn's first token over HTTP, p99, ms", over_http_ms, targets.VOICE_MS)
+
+
+MODEL_GAINS = {
+    "over 4 concurrent requests": ("Batching four concurrent prompts, % more throughput", targets.BATCHING_PERCENT),
+    "3 of 10 requests repeat": ("Caching replies when 30 % repeat, % less latency", targets.CACHING_PERCENT),
+    "first of 48 tokens at the client": ("Streaming, % less waiting for the first token", targets.STREAMING_PERCENT),
+    "7 turns, budget of 128": ("Trimming a history of seven turns, % fewer tokens", targets.TRIMMING_PERCENT),
+    "loopback, no TLS": ("Reusing local connections without TLS, % less overhead", targets.POOLING_PERCENT),
+}
+PAGE_LOAD_GAINS = {
+    "cache": ("Caching a page's resources, % less load time", targets.PAGE_CACHE_PERCENT),
+    "blocking": ("Blocking needless resources, % less load time", targets.BLOCKING_PERCENT),
+}
 
 
 def optimizations(run: Selection) -> Iterator[Figure]:
     """Yield the gain of each optimization that the specification names."""
     agent = run.benchmark("agent")
+    for workload, (label, target) in MODEL_GAINS.items():
+        yield Figure(label, agent.value("llm_gain", workload=workload), target)
 
-    def gain(workload: str) -> float | None:
-        return agent.value("llm_gain", workload=workload)
-
-    def opening_saved_ms(arrivals: str) -> float | None:
-        case = agent.where(arrivals=arrivals)
-        return difference(case.value("page_open_ms", "cold browser"), case.value("page_open_ms"))
-
-    def loading_saved_percent(optimization: str) -> float | None:
-        case = agent.where(optimization=optimization)
-        remaining = ratio(case.value("page_load_ms"), case.value("page_load_ms", "without"))
-        return percent(difference(1, remaining))
-
-    batching = {"in turn": gain("over 4 sequential requests"), "at once": gain("over 4 concurrent requests")}
-    yield Figure("Batching four prompts, % more throughput than sending them", batching, targets.BATCHING_PERCENT)
-    caching = {"30 % repeat": gain("3 of 10 requests repeat"), "all repeat": gain("hits alone")}
-    yield Figure("Caching replies, % less latency", caching, targets.CACHING_PERCENT)
-    streaming = {"": gain("first of 48 tokens at the client")}
-    yield Figure("Streaming 48 tokens, % less waiting for the first", streaming, targets.STREAMING_PERCENT)
-    trimming = {"": gain("7 turns, budget of 128")}
-    yield Figure("Trimming a history of seven turns, % fewer tokens", trimming, targets.TRIMMING_PERCENT)
-    pooling = {"": gain("loopback, no TLS")}
-    yield Figure("Reusing local connections without TLS, % less overhead", pooling, targets.POOLING_PERCENT)
-
-    opening = {"with pauses": opening_saved_ms("spaced"), "back to back": opening_saved_ms("back to back")}
-    yield Figure("A pool of browsers, ms saved for each page", opening, targets.BROWSER_POOL_MS)
-    cache = {"": loading_saved_percent("cache")}
-    yield Figure("Caching a page's resources, % less load time", cache, targets.PAGE_CACHE_PERCENT)
-    blocking = {"": loading_saved_percent("blocking")}
-    yield Figure("Blocking needless resources, % less load time", blocking, targets.BLOCKING_PERCENT)
-    tabs = {"": ratio(agent.value("pages_per_s"), agent.value("pages_per_s", "without"))}
-    yield Figure("Eight parallel tabs, times the throughput", tabs, targets.TABS_TIMES)
+    openings = agent.where(arrivals="back to back")
+    saved_ms = difference(openings.value("page_open_ms", "cold browser"), openings.value("page_open_ms"))
+    yield Figure("A pool of browsers, ms saved for each page in a series", saved_ms, targets.BROWSER_POOL_MS)
+    for optimization, (label, target) in PAGE_LOAD_GAINS.items():
+        loads = agent.where(optimization=optimization)
+        remaining = ratio(loads.value("page_load_ms"), loads.value("page_load_ms", "without"))
+        yield Figure(label, percent(difference(1, remaining)), target)
+    speedup = ratio(agent.value("pages_per_s"), agent.value("pages_per_s", "without"))
+    yield Figure("Eight parallel tabs, times the throughput", speedup, targets.TABS_TIMES)
 
 
 def operations(run: Selection) -> Iterator[Figure]:
     """Yield how long operations take, and the limits of a cluster."""
-    resume = run.benchmark("resume")
-    resumed_s = {
-        "killed": resume.value("resume_s", fault="killed holder, owner"),
-        "frozen": resume.value("resume_s", fault="frozen owner"),
-        "frozen and stateless": resume.value("resume_s", fault="frozen holder, stateless"),
-    }
-    yield Figure("From a worker's failure until all its tasks have results, s", resumed_s)
-
-    deploy = run.benchmark("deploy")
-    sizes = {"no waiting tasks": {"waiting tasks": 0}, "10,000": {"waiting tasks": 10_000}}
-    deployed_s = {name: deploy.highest("serving_s", **params) for name, params in sizes.items()}
-    yield Figure("A deployment or a rollback, s", deployed_s)
+    faults = ("killed holder, owner", "frozen owner", "frozen holder, stateless")
+    resumed_s = maximum(*(run.benchmark("resume").value("resume_s", fault=fault) for fault in faults))
+    yield Figure("From killing or freezing a worker until all its tasks have results, at worst, s", resumed_s)
+    yield Figure("The slowest deployment or rollback, s", run.benchmark("deploy").highest("serving_s"))
 
     users = run.benchmark("users").where(users=10_000)
-    sizes_kib = {"memory": users.value("memory_each_kib"), "disk": users.value("disk_each_kib")}
-    yield Figure("What each of 10,000 users adds, KiB", sizes_kib)
-    outages_s = {"failover": users.value("failover_s"), "restart of the cluster": users.value("restart_s")}
-    yield Figure("Until 10,000 users are served again, s", outages_s)
-    lists_ms = {when: users.highest("list_ms", when=when) for when in ("at rest", "after the restart")}
-    yield Figure("The slowest list or dashboard page with 10,000 users, ms", lists_ms)
+    yield Figure("Memory for each of 10,000 users, KiB", users.value("memory_each_kib"))
+    yield Figure("Disk space for each of them, KiB", users.value("disk_each_kib"))
+    yield Figure("From restarting the cluster until they are served again, s", users.value("restart_s"))
 
     calls_per_s = run.benchmark("quota").highest("calls_per_s")
-    yield Figure("Model calls a second that one cluster can count against its quotas", {"": calls_per_s})
+    yield Figure("Model calls a second that one cluster can count against its quotas", calls_per_s)

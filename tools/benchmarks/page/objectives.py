@@ -14,6 +14,8 @@ REQUESTS_MIN = 30_000
 """If none of so many is bad, 99.99 % is shown with a confidence of 95 %."""
 LATENCY_LOADS = ("chat", "compute")
 """The two kinds of load at the same need. The half-size instances of the large pool take twice as long to start."""
+UTILIZATION_MIDDLE_PERCENT = 70
+"""The middle of the target. The pool that is furthest from it is the worst."""
 
 
 class Verdict(StrEnum):
@@ -29,7 +31,8 @@ class Finding(NamedTuple):
 
     result: str
     verdict: Verdict
-    conditions: str
+    condition: str
+    """One short phrase. The objective's section of the page has the rest."""
 
 
 def objectives(run: Selection, *, page: str = "") -> str:
@@ -41,69 +44,51 @@ def objectives(run: Selection, *, page: str = "") -> str:
         [f"[Autoscaling latency]({page}#autoscaling)", "Under 60 s", *_autoscaling_latency(run)],
         [f"[Utilization]({page}#autoscaling)", "60 to 80 %", *_utilization(run)],
     ]
-    return table(["Objective", "Target", "Result", "Verdict", "Conditions"], rows)
+    return table(["Objective", "Target", "Result", "Verdict", "Condition"], rows)
 
 
 def _horizontal_scaling(run: Selection) -> Finding:
-    conditions = (
-        "All on one machine, at ten requests a second. "
-        "None may fail while an instance, a shard worker and the leader are killed"
-    )
+    condition = "Mostly idle, on one machine, at ten requests a second"
     fleet = run.benchmark("fleet")
     working = fleet.value("instances_with_work")
     failed = scaling.fleet_total(run, "failed_requests")
     if working is None or failed is None:
-        return Finding(NO_RESULT, Verdict.NOT_SHOWN, conditions)
+        return Finding(NO_RESULT, Verdict.NOT_SHOWN, condition)
     if failed or fleet.values("not_completed"):
         verdict = Verdict.MISSED
     elif targets.INSTANCES.is_missed_by(working):
         verdict = Verdict.NOT_SHOWN
     else:
         verdict = Verdict.MET
-    return Finding(f"{cell(working)} instances", verdict, conditions)
+    return Finding(f"{cell(working)} instances", verdict, condition)
 
 
 def _response_time(run: Selection) -> Finding:
-    conditions = "One worker on one core, offered up to ten times its capacity"
+    condition = f"At p99, in the worst of {len(overload.WITH_CRITICAL_WORK)} scenarios of overload"
     worst_ms = run.benchmark("overload").highest("p0_ms", of="p99")
     delays_ms = overload.critical_delays_ms(run)
-    measured_ms = {name: delay_ms for name, delay_ms in delays_ms.items() if delay_ms is not None}
-    if worst_ms is None or not measured_ms:
-        return Finding(NO_RESULT, Verdict.NOT_SHOWN, conditions)
+    if worst_ms is None or not delays_ms:
+        return Finding(NO_RESULT, Verdict.NOT_SHOWN, condition)
 
     if targets.CRITICAL_MS.is_missed_by(worst_ms):
         verdict = Verdict.MISSED
-    elif len(measured_ms) < len(delays_ms):
+    elif len(delays_ms) < len(overload.WITH_CRITICAL_WORK):
         verdict = Verdict.NOT_SHOWN
     else:
         verdict = Verdict.MET
-    missed = [name for name, delay_ms in measured_ms.items() if targets.CRITICAL_MS.is_missed_by(delay_ms)]
-    met_ms = [delay_ms for name, delay_ms in measured_ms.items() if name not in missed]
-    conditions += f". It holds in {len(met_ms)} of {len(delays_ms)} scenarios"
-    if met_ms and missed:
-        conditions += f", with at most {cell(max(met_ms))} ms"
-    if missed:
-        conditions += f". The misses: {'; '.join(missed)}"
-    return Finding(f"{cell(worst_ms, targets.CRITICAL_MS)} ms at p99, in the worst scenario", verdict, conditions)
+    return Finding(f"{cell(worst_ms, targets.CRITICAL_MS)} ms", verdict, condition)
 
 
 def _availability(run: Selection) -> Finding:
-    conditions = (
-        "Three masters and three workers on one machine, with a fault or a planned change each minute, "
-        "and 36 requests a second from our client and through HAProxy"
-    )
+    condition = "Only with our client or HAProxy, through injected faults"
     results = run.benchmark("availability")
     counted = [results.where(caller=caller.name) for caller in RECOMMENDED]
     requests = sum(each.total("requests") or 0 for each in counted)
     bad = sum(each.total("bad_requests") or 0 for each in counted)
     if not requests:
-        return Finding(NO_RESULT, Verdict.NOT_SHOWN, conditions)
+        return Finding(NO_RESULT, Verdict.NOT_SHOWN, condition)
 
     answered = availability.good_percent(bad=bad, total=requests)
-    bad_for_all_callers = results.total("bad_requests") or 0
-    if bad_for_all_callers > bad:
-        conditions += ". Through nginx or Traefik, some requests failed or were late"
-
     wrong_counts = results.values("ran_twice") + results.values("answered_but_not_stored")
     has_ended = bool(wrong_counts)
     bad_for_client = results.where(caller="client").total("bad_requests")
@@ -113,33 +98,27 @@ def _availability(run: Selection) -> Finding:
         verdict = Verdict.MET
     else:
         verdict = Verdict.NOT_SHOWN
-    return Finding(f"{availability.percent_cell(answered)} % of {cell(requests)} requests", verdict, conditions)
+    return Finding(f"{availability.percent_cell(answered)} %", verdict, condition)
 
 
 def _autoscaling_latency(run: Selection) -> Finding:
-    conditions = (
-        "From a step in the load until enough instances serve: one grows to four or five, "
-        "as processes on one machine. The worse of two loads"
-    )
+    condition = "One instance grows to four or five, as local processes"
     results = run.benchmark("scaling")
     latencies_s = [value for load in LATENCY_LOADS for value in results.values("enough_instances_s", load=load)]
     if len(latencies_s) < len(LATENCY_LOADS):
-        return Finding(NO_RESULT, Verdict.NOT_SHOWN, conditions)
+        return Finding(NO_RESULT, Verdict.NOT_SHOWN, condition)
     worst_s = max(latencies_s)
     verdict = Verdict.MISSED if targets.NEW_CAPACITY_S.is_missed_by(worst_s) else Verdict.MET
-    return Finding(f"{cell(worst_s, targets.NEW_CAPACITY_S)} s", verdict, conditions)
+    return Finding(f"{cell(worst_s, targets.NEW_CAPACITY_S)} s", verdict, condition)
 
 
 def _utilization(run: Selection) -> Finding:
-    conditions = (
-        "The CPU use of pools that need 4, 4.5 and 10 instances, in the five minutes after the scale-in cooldown. "
-        "At most 1 % of the requests may be refused or late"
-    )
+    condition = "In the worst pool, after the scale-in cooldown"
     results = run.benchmark("scaling")
     percents = results.values("settled_utilization_percent")
     not_in_time = results.highest("not_in_time_percent", during="settled")
     if not percents or not_in_time is None:
-        return Finding(NO_RESULT, Verdict.NOT_SHOWN, conditions)
+        return Finding(NO_RESULT, Verdict.NOT_SHOWN, condition)
 
     is_outside_band = any(targets.UTILIZATION_PERCENT.is_missed_by(each) for each in percents)
     if is_outside_band or targets.NOT_IN_TIME_PERCENT.is_missed_by(not_in_time):
@@ -148,7 +127,8 @@ def _utilization(run: Selection) -> Finding:
         verdict = Verdict.NOT_SHOWN
     else:
         verdict = Verdict.MET
-    lowest = cell(min(percents), targets.UTILIZATION_PERCENT)
-    highest = cell(max(percents), targets.UTILIZATION_PERCENT)
-    result = f"{lowest} to {highest} %, with up to {cell(not_in_time, targets.NOT_IN_TIME_PERCENT)} % refused or late"
-    return Finding(result, verdict, conditions)
+
+    if targets.NOT_IN_TIME_PERCENT.is_missed_by(not_in_time):  # Otherwise a result in the band would hide the reason.
+        condition = f"Up to {cell(not_in_time, targets.NOT_IN_TIME_PERCENT)} % of the requests were refused or late"
+    worst_percent = max(percents, key=lambda each: abs(each - UTILIZATION_MIDDLE_PERCENT))
+    return Finding(f"{cell(worst_percent, targets.UTILIZATION_PERCENT)} %", verdict, condition)

@@ -1,60 +1,46 @@
-"""The table of overload scenarios. Related ones share a row."""
+"""The table of overload scenarios. It has the chief ones, and every other in which something went wrong."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import NamedTuple
-
 from tools.benchmarks.page import targets
 from tools.benchmarks.page.selection import Selection, product
-from tools.benchmarks.page.tables import ZERO, cell, cells, table, with_cases
+from tools.benchmarks.page.tables import ANY, ZERO, cell, table
 
+LABELS = {
+    "0.6": "Chat at 0.6x",
+    "1": "Chat at 1x",
+    "2": "Chat at 2x",
+    "5": "Chat at 5x",
+    "10": "Chat at 10x",
+    "retry": "Refused users retry at once, at 5x",
+    "haproxy-retry": "Refused users retry at once, at 5x, behind HAProxy",
+    "nginx-retry": "Refused users retry at once, at 5x, behind nginx",
+    "fresh": "A new TLS connection for each request, at 5x",
+    "haproxy-fresh": "A new TLS connection for each request, at 10x, behind HAProxy",
+    "nginx-fresh": "A new TLS connection for each request, at 10x, behind nginx",
+    "flood": "Chat at 0.5x, beside one user who floods",
+    "haproxy-flood": "Chat at 0.5x, beside one user who floods, behind HAProxy",
+    "think": "The model thinks for 5 s, at 5x",
+    "long": "Replies of ten times the length, at 1.5x",
+    "grpc": "Chat from the Python client, at 5x",
+    "blocking": "Each turn blocks for 50 ms, at 5x",
+    "deadlines-1.5": "Tasks that compute and have a deadline, at 1.5x",
+    "deadlines-3": "Tasks that compute and have a deadline, at 3x",
+    "chores": "Chat at 0.5x, beside 250 tasks that compute",
+    "greetings": "Chat at 0.5x, beside 3,000 model calls",
+    "channel": "Chat at 0.3x, beside a flood of webhooks",
+    "stall": "Chat at 0.5x, beside a handler that blocks for 3 s",
+    "burst": "60 turns at once, on an idle worker",
+}
+"""By the scenario's name in the benchmark. `short` is in the list of failures instead."""
+WITH_CRITICAL_WORK = [name for name in LABELS if name != "burst"]
+CHIEF_SCENARIOS = ("1", "2", "10", "retry", "haproxy-retry", "nginx-retry", "flood")
 
-class Row(NamedTuple):
-    """Scenarios that differ in one way."""
-
-    label: str
-    offered: str
-    """The load, as multiples of the capacity."""
-    cases: Mapping[str, str]
-    """How each scenario differs, by its name in the benchmark."""
-    capacity_metric: str = "capacity_per_s"
-
-
-ROWS = (
-    Row("Chat", "0.6 / 1 / 2", {"0.6": "light", "1": "full", "2": "double"}),
-    Row("A rush of chat", "5 / 10", {"5": "fivefold", "10": "tenfold"}),
-    Row(
-        "Refused users retry at once",
-        "5",
-        {"retry": "without a proxy", "haproxy-retry": "behind HAProxy", "nginx-retry": "behind nginx"},
-    ),
-    Row(
-        "A new TLS connection for each request",
-        "5 / 10 / 10",
-        {"fresh": "without a proxy", "haproxy-fresh": "behind HAProxy", "nginx-fresh": "behind nginx"},
-    ),
-    Row(
-        "Chat beside one user who floods",
-        "0.5, and 4.5 from that user",
-        {"flood": "without a proxy", "haproxy-flood": "behind HAProxy"},
-    ),
-    Row("Slow replies", "5 / 1.5", {"think": "the model thinks for 5 s", "long": "ten times as long"}),
-    Row("Other rushes", "5", {"grpc": "from the Python client", "blocking": "each turn blocks for 50 ms"}),
-    Row(
-        "Tasks that compute and have a deadline",
-        "1.5 / 3",
-        {"deadlines-1.5": "a moderate overload", "deadlines-3": "a heavy one"},
-        capacity_metric="deadlines_capacity_per_s",
-    ),
-    Row("Chat beside a backlog", "0.5", {"chores": "250 tasks that compute", "greetings": "3,000 model calls"}),
-    Row(
-        "Chat beside a disturbance",
-        "0.3 / 0.5",
-        {"channel": "a flood of webhooks", "stall": "a handler blocks for 3 s"},
-    ),
-)
-"""These are all the scenarios that have critical work."""
+SERVED = "Served in time, a second"
+CHAT = f"Chat's first token, p99, ms (target {targets.CHAT_MS})"
+CRITICAL = f"Critical work's first token, p99, ms (target {targets.CRITICAL_MS})"
+FAILED = "Failed"
+COLUMNS = {SERVED: ANY, CHAT: targets.CHAT_MS, CRITICAL: targets.CRITICAL_MS, FAILED: ZERO}
 
 
 def one_worker(run: Selection) -> Selection:
@@ -62,46 +48,39 @@ def one_worker(run: Selection) -> Selection:
     return run.benchmark("overload").where(topology="one-worker")
 
 
-def critical_delays_ms(run: Selection) -> dict[str, float | None]:
-    """Return the p99 of critical work in each scenario, by its description."""
+def critical_delays_ms(run: Selection) -> list[float]:
+    """Return the p99 of critical work in each scenario that was measured."""
     results = one_worker(run)
-    delays_ms = {}
-    for row in ROWS:
-        label = row.label[0].lower() + row.label[1:]
-        for scenario, case in row.cases.items():
-            delays_ms[with_cases(label, [case])] = results.value("p0_ms", scenario=scenario, of="p99")
-    return delays_ms
+    delays_ms = [results.value("p0_ms", scenario=name, of="p99") for name in WITH_CRITICAL_WORK]
+    return [each for each in delays_ms if each is not None]
 
 
 def scenarios(run: Selection) -> str:
     """Show what was served in each scenario, and how late."""
     results = one_worker(run)
-    rows = [_format_row(results, row) for row in ROWS]
-    burst = results.where(scenario="burst")
-    burst_ms = cell(burst.value("first_token_ms", of="p99"), targets.CHAT_MS)
-    rows.append(["60 turns at once, on an idle worker", "", "", burst_ms, "", cell(burst.value("lost"), ZERO)])
-    headings = [
-        "Load",
-        "Offered, times the capacity",
-        "Served in time, a second",
-        f"Chat's first token, p99, ms (target {targets.CHAT_MS})",
-        f"Critical work's first token, p99, ms (target {targets.CRITICAL_MS})",
-        "Failed",
-    ]
-    return table(headings, rows)
+    rows = []
+    for name, label in LABELS.items():
+        values = _read_scenario(results, name)
+        is_bad = any(value is None or COLUMNS[column].is_missed_by(value) for column, value in values.items())
+        if is_bad or name in CHIEF_SCENARIOS:
+            texts = {column: cell(value, COLUMNS[column]) for column, value in values.items()}
+            rows.append([label, *(texts.get(column, "") for column in COLUMNS)])
+
+    met_count = sum(not targets.CRITICAL_MS.is_missed_by(each) for each in critical_delays_ms(run))
+    summary = f"Critical work met its target in {met_count} of {len(WITH_CRITICAL_WORK)} scenarios."
+    return f"{table(['Load', *COLUMNS], rows)}\n\n{summary}"
 
 
-def _format_row(results: Selection, row: Row) -> list[str]:
-    cases = [results.where(scenario=scenario) for scenario in row.cases]
-    capacity_per_s = results.value(row.capacity_metric)
-    chat_ms = ""
-    if row.capacity_metric == "capacity_per_s":  # The tasks with a deadline have no chat beside them.
-        chat_ms = cells((case.value("first_token_ms", of="p99") for case in cases), targets.CHAT_MS)
-    return [
-        with_cases(row.label, row.cases.values()),
-        row.offered,
-        cells(product(case.value("goodput"), capacity_per_s) for case in cases),
-        chat_ms,
-        cells((case.value("p0_ms", of="p99") for case in cases), targets.CRITICAL_MS),
-        cells((case.value("lost") for case in cases), ZERO),
-    ]
+def _read_scenario(results: Selection, name: str) -> dict[str, float | None]:
+    """Return a scenario's values by column, without the columns that do not apply to it."""
+    scenario = results.where(scenario=name)
+    values = {FAILED: scenario.value("lost")}
+    if name.startswith("deadlines"):  # These tasks have their own capacity, and no chat beside them.
+        capacity_per_s = results.value("deadlines_capacity_per_s")
+    else:
+        capacity_per_s = results.value("capacity_per_s")
+        values[CHAT] = scenario.value("first_token_ms", of="p99")
+    if name in WITH_CRITICAL_WORK:  # A single burst has no rate either.
+        values[SERVED] = product(scenario.value("goodput"), capacity_per_s)
+        values[CRITICAL] = scenario.value("p0_ms", of="p99")
+    return values

@@ -25,7 +25,7 @@ def render_benchmarks(records: Sequence[Record]) -> dict[Path, str]:
     page = Template(TEMPLATE.read_text(encoding="utf-8")).substitute(
         origin=_describe_origin(records),
         objectives=objectives(run),
-        fleets=scaling.fleets(run),
+        fleets=figures.figure_table(scaling.fleets(run)),
         growth=scaling.growth(run),
         overload=overload.scenarios(run),
         overload_peer=peers.side_by_side(peers.overload(run)),
@@ -47,7 +47,7 @@ def render_benchmarks(records: Sequence[Record]) -> dict[Path, str]:
     return {
         PAGE: page,
         SCALING_CHART: charts.draw_scaling(run),
-        RATIOS_CHART: charts.draw_ratios(peers.against_the_best(run)),
+        RATIOS_CHART: charts.draw_ratios([*peers.against_the_best(run), *scaling.worst_traces(run)]),
     }
 
 

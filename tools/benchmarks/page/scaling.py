@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from tools.benchmarks.page import targets
+from tools.benchmarks.page.figures import Figure
 from tools.benchmarks.page.peers import Comparison
-from tools.benchmarks.page.selection import Selection, add, difference, percent
-from tools.benchmarks.page.tables import NO_RESULT, ZERO, cell, cells, join_cases, table
-from tools.benchmarks.result import OURS
+from tools.benchmarks.page.selection import Selection, add, difference, maximum
+from tools.benchmarks.page.tables import ANY, NO_RESULT, ZERO, Target, cell, table
 
 LOAD_LABELS = {
     "chat-4": "Chat for 4 instances",
@@ -20,10 +20,12 @@ LOAD_LABELS = {
 JUDGED_PHASES = ("steady", "kills", "restart")
 """Requests are expected to fail in the other phases of `fleet`, which take the CPU time away."""
 STARVED_PHASES = ("starved instances", "starved machine")
-GROWTH_ROWS = {
-    "1 / 2 / 4 workers, with one copy of the data": ("one-copy-1", "one-copy-2", "one-copy-4"),
-    "3 / 6 smaller workers, with three copies": ("three-copies-3", "three-copies-6"),
-    "One worker with the CPU time of 2 / 4, with one copy": ("control-half", "control-full"),
+SHAPE_LABELS = {
+    "one-copy-1": "1 worker, with one copy of the data",
+    "one-copy-4": "4 workers, with one copy",
+    "control-full": "1 worker with the CPU time of those 4",
+    "three-copies-3": "3 smaller workers, with three copies",
+    "three-copies-6": "6 smaller workers, with three copies",
 }
 
 
@@ -32,65 +34,45 @@ def fleet_total(run: Selection, metric: str) -> float | None:
     return add(*(run.benchmark("fleet").value(metric, phase=phase) for phase in JUDGED_PHASES))
 
 
-def fleets(run: Selection) -> str:
-    """Show what a large fleet costs, and how it recovers."""
+def fleets(run: Selection) -> Iterator[Figure]:
+    """Yield what a large fleet costs, and how it recovers."""
     fleet = run.benchmark("fleet")
-    slowest_ms = [fleet.value("request_ms_max", phase=phase) for phase in JUDGED_PHASES]
-    recoveries_s = [fleet.value("recovery_s", phase=phase) for phase in STARVED_PHASES]
-    starved_failures = [fleet.value("failed_requests", phase=phase) for phase in STARVED_PHASES]
-    leader_percents = [
-        fleet.value("leader_cpu", phase="steady"),
-        run.benchmark("scale").value("leader_cpu", fleet="protocol", workers=200),
-    ]
-    rows = [
-        ["The slowest request, whose task takes 1,000 ms (no fault / kills / ten restarts), ms", cells(slowest_ms)],
-        ["Recovery from 30 s with almost no CPU time (for the instances / all daemons), s", cells(recoveries_s)],
-        ["Requests that failed meanwhile (for the instances / all daemons)", cells(starved_failures, ZERO)],
-        ["The leader's CPU use (100 instances / 200 simulated shard workers), % of a core", cells(leader_percents)],
-    ]
-    return table(["Measure", "Result"], rows)
+    yield Figure("The leader's CPU use, % of a core", fleet.value("leader_cpu", phase="steady"))
+    slowest_ms = maximum(*(fleet.value("request_ms_max", phase=phase) for phase in JUDGED_PHASES))
+    yield Figure("The slowest request through kills and restarts, ms", slowest_ms)
+    failed = add(*(fleet.value("failed_requests", phase=phase) for phase in STARVED_PHASES))
+    yield Figure("Requests that failed in two periods of 30 s with almost no CPU time", failed, ZERO)
+    recovery_s = maximum(*(fleet.value("recovery_s", phase=phase) for phase in STARVED_PHASES))
+    yield Figure("The slower recovery from those periods, s", recovery_s)
 
 
 def growth(run: Selection) -> str:
     """Show the capacity of each emulated cluster."""
     results = run.benchmark("growth")
-    rows = []
-    for label, shapes in GROWTH_ROWS.items():
-        capacities = cells(results.value("emulated_capacity_per_s", shape=shape) for shape in shapes)
-        rows.append([label, capacities, cells(results.value("cpu_ms", shape=shape) for shape in shapes)])
-    return table(["Cluster", "Turns a second", "CPU time per turn, ms"], rows)
+    rows = [
+        [label, cell(results.value("emulated_capacity_per_s", shape=shape))] for shape, label in SHAPE_LABELS.items()
+    ]
+    return table(["Cluster", "Turns a second"], rows)
 
 
 def rises(run: Selection) -> str:
-    """Show how an autoscaled pool meets a rise of each load."""
-    rows = []
-    for load, label in LOAD_LABELS.items():
-        case = run.benchmark("scaling").where(load=load)
-        utilizations = [
-            cell(case.value("steady_utilization_percent")),
-            cell(case.value("settled_utilization_percent"), targets.UTILIZATION_PERCENT),
-        ]
-        not_in_time = [
-            cell(case.value("not_in_time_percent", during="rise")),
-            cell(case.value("not_in_time_percent", during="steady state")),
-            cell(case.value("not_in_time_percent", during="settled"), targets.NOT_IN_TIME_PERCENT),
-        ]
-        row = [
-            label,
-            cells([case.value("instances_needed"), case.value("instances_max")]),
-            cell(case.value("enough_instances_s"), targets.NEW_CAPACITY_S),
-            join_cases(utilizations),
-            join_cases(not_in_time),
-        ]
-        rows.append(row)
-    headings = [
-        "Load",
-        "Instances (needed / most used)",
-        f"Until enough serve, s (target {targets.NEW_CAPACITY_S})",
-        f"Utilization, % (in the cooldown / after it, target {targets.UTILIZATION_PERCENT})",
-        f"Refused or late, % (first two minutes / in the cooldown / after it, target {targets.NOT_IN_TIME_PERCENT})",
+    """Show how an autoscaled pool meets a rise, with a column for each load."""
+    results = run.benchmark("scaling")
+
+    def row(label: str, metric: str, *, target: Target = ANY, during: str | None = None) -> list[str]:
+        values = [results.value(metric, load=load, during=during) for load in LOAD_LABELS]
+        return [label, *(cell(value, target) for value in values), str(target)]
+
+    rows = [
+        row("Instances needed, as measured", "instances_needed"),
+        row("Until enough serve, s", "enough_instances_s", target=targets.NEW_CAPACITY_S),
+        row("Refused or late in the first two minutes, %", "not_in_time_percent", during="rise"),
+        row("Refused or late in the cooldown, %", "not_in_time_percent", during="steady state"),
+        row("Refused or late after it, %", "not_in_time_percent", target=targets.NOT_IN_TIME_PERCENT, during="settled"),
+        row("Utilization in the cooldown, %", "steady_utilization_percent"),
+        row("Utilization after it, %", "settled_utilization_percent", target=targets.UTILIZATION_PERCENT),
     ]
-    return table(headings, rows)
+    return table(["Measure", *LOAD_LABELS.values(), "Target"], rows)
 
 
 class TraceMeasure(NamedTuple):
@@ -98,47 +80,69 @@ class TraceMeasure(NamedTuple):
 
     label: str
     metric: str
-    convert: Callable[[float | None], float | None] = percent
     peer: str = "hpa_equal_cost"
     is_more_better: bool = False
+    is_complement: bool = False
+    """Whether the label names the rest of the recorded share."""
 
 
 TRACE_MEASURES = (
-    TraceMeasure("Time overloaded, %", "overloaded_share"),
-    TraceMeasure("Tasks that wait over 2 s, %", "sla_share", convert=lambda share: difference(100, percent(share))),
-    TraceMeasure("Time at 60 to 80 % utilization, %", "in_band_share", is_more_better=True),
-    TraceMeasure("Changes of size", "size_changes", convert=lambda count: count),
-    TraceMeasure("Instance-hours, against an untuned HPA", "instance_hours", convert=lambda hours: hours, peer="hpa"),
+    TraceMeasure("Time overloaded", "overloaded_share"),
+    TraceMeasure("Tasks that wait over 2 s", "sla_share", is_complement=True),
+    TraceMeasure("Time at 60 to 80 % utilization", "in_band_share", is_more_better=True),
+    TraceMeasure("Changes of size", "size_changes"),
+    TraceMeasure("Instance-hours", "instance_hours", peer="hpa"),
 )
-FORECAST_ERROR = TraceMeasure("Forecast error, %, against statsforecast", "forecast_error", peer="statsforecast")
+FORECAST_ERROR = TraceMeasure("Forecast error", "forecast_error", peer="statsforecast")
+TRACE_PEERS = {"hpa_equal_cost": "HPA", "hpa": "Untuned HPA", "statsforecast": "statsforecast"}
+POOL_LABELS = {"elastic": "the default pool", None: "fixed slots"}
 
 
 def traces(run: Selection) -> str:
     """Count the traces on which we lose to the peer, for each measure and kind of pool."""
-    elastic = run.benchmark("scaling").where(pool="elastic")
-    named_slots = run.benchmark("scaling").where(pool=None)
-    rows = [[each.label, _count_losses(elastic, each), _count_losses(named_slots, each)] for each in TRACE_MEASURES]
-    # Both pools get the same forecasts, so those results name no pool.
-    rows.append([FORECAST_ERROR.label, _count_losses(named_slots, FORECAST_ERROR), "The same forecast"])
-    return table(["Measure", "The default pool", "A pool with fixed slots"], rows)
+    rows = []
+    for measure in (*TRACE_MEASURES, FORECAST_ERROR):
+        by_pool = [_compare_traces(run, measure, pool) for pool in POOL_LABELS]
+        trace_count = max(len(comparisons) for comparisons in by_pool)
+        losses = [_count_losses(comparisons) for comparisons in by_pool]
+        rows.append([measure.label, TRACE_PEERS[measure.peer], cell(trace_count), *losses])
+    return table(["Measure", "Peer", "Traces", *(f"Lost with {label}" for label in POOL_LABELS.values())], rows)
 
 
-def _count_losses(results: Selection, measure: TraceMeasure) -> str:
-    comparisons = []
-    for trace, case in results.by("trace").items():
-        ours = measure.convert(case.value(measure.metric, OURS))
-        theirs = measure.convert(case.value(measure.metric, measure.peer))
-        if ours is not None and theirs is not None:  # statsforecast needs a trace of six days.
-            comparison = Comparison(
-                label=str(trace), peer=measure.peer, ours=ours, theirs=theirs, is_more_better=measure.is_more_better
-            )
-            comparisons.append(comparison)
+def worst_traces(run: Selection) -> Iterator[Comparison]:
+    """Yield the worst loss of each measure and kind of pool, for the chart of ratios."""
+    groups = [_compare_traces(run, measure, pool) for measure in TRACE_MEASURES for pool in POOL_LABELS]
+    groups.append(_compare_traces(run, FORECAST_ERROR, pool=None))
+    for comparisons in groups:
+        losses = [each for each in comparisons if each.is_loss]
+        if losses:
+            yield min(losses, key=lambda each: each.advantage or 0)
+
+
+def _count_losses(comparisons: list[Comparison]) -> str:
     if not comparisons:
         return NO_RESULT
+    return cell(sum(each.is_loss for each in comparisons), ZERO)
 
-    losses = [each for each in comparisons if each.is_loss]
-    if not losses:
-        return f"As good or better on all {len(comparisons)} traces"
-    worst = min(losses, key=lambda each: each.advantage or 0)
-    count = f"**Worse on {len(losses)} of {len(comparisons)} traces**"
-    return f"{count}, at worst our {cell(worst.ours)} against {cell(worst.theirs)}"
+
+def _compare_traces(run: Selection, measure: TraceMeasure, pool: str | None) -> list[Comparison]:
+    if measure == FORECAST_ERROR:  # Both pools get the same forecasts, so those results name no pool.
+        results = run.benchmark("scaling").where(pool=None)
+        label = f"{measure.label}, on the worst trace"
+    else:
+        results = run.benchmark("scaling").where(pool=pool)
+        label = f"{measure.label} with {POOL_LABELS[pool]}, on the worst trace"
+
+    peer = TRACE_PEERS[measure.peer]
+    comparisons = []
+    for trace in results.by("trace").values():
+        ours = trace.value(measure.metric)
+        theirs = trace.value(measure.metric, measure.peer)
+        if measure.is_complement:
+            ours = difference(1, ours)
+            theirs = difference(1, theirs)
+        if ours is not None and theirs is not None:  # statsforecast needs a trace of six days.
+            comparisons.append(
+                Comparison(label=label, peer=peer, ours=ours, theirs=theirs, is_more_better=measure.is_more_better)
+            )
+    return comparisons

@@ -70,6 +70,12 @@ def add(*values: float | None) -> float | None:
     return sum(measured) if len(measured) == len(values) else None
 
 
+def maximum(*values: float | None) -> float | None:
+    """Return the highest value, if all were measured."""
+    measured = [value for value in values if value is not None]
+    return max(measured) if len(measured) == len(values) else None
+
+
 def difference(value: float | None, base: float | None) -> float | None:
     """Subtract, if both were measured."""
     return None if value is None or base is None else value - base

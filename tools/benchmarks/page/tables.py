@@ -1,4 +1,4 @@
-"""Markdown tables. A value that misses its target is bold, and so is the place of one that the run lacks."""
+"""Markdown tables, with one number in a cell. A value that misses its target is bold, and so is a missing one."""
 
 from __future__ import annotations
 
@@ -46,25 +46,9 @@ def cell(value: float | None, target: Target = ANY) -> str:
     return bold_if(target.is_missed_by(value), text)
 
 
-def cells(values: Iterable[float | None], target: Target = ANY) -> str:
-    """Format the values of a row's cases in one cell."""
-    return join_cases(cell(value, target) for value in values)
-
-
 def bold_if(is_bad: bool, text: str) -> str:
     """Emphasize a bad result."""
     return f"**{text}**" if is_bad else text
-
-
-def join_cases(texts: Iterable[str]) -> str:
-    """Join the names or the values of a row's cases."""
-    return " / ".join(texts)
-
-
-def with_cases(label: str, names: Iterable[str]) -> str:
-    """Add the names of a row's cases to its label. A single case needs no name."""
-    joined = join_cases(names)
-    return f"{label} ({joined})" if joined else label
 
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
