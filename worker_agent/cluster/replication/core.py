@@ -10,7 +10,7 @@ position at startup onwards; replicas' logs cannot differ before that.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -85,7 +85,8 @@ class Disk:
         self.digest: Digest | None = None
         """The latest digest (checksum of all rows) that the store has reported. It may predate the applied position."""
         self.operations: deque[StoreOperation] = deque()
-        self._counts: dict[type, int] = {}
+        self.pending: defaultdict[type, int] = defaultdict(int)
+        """The number of pending operations of each type."""
         self._runs: list[tuple[int, int]] = [(0, 0)]
         """The (first sequence, epoch) of each run of log records that share an epoch, in ascending order.
 
@@ -116,7 +117,7 @@ class Disk:
 
     def _forget_operations(self) -> None:
         self.operations.clear()
-        self._counts.clear()
+        self.pending.clear()
 
     # Operations
 
@@ -140,12 +141,8 @@ class Disk:
                 pass
         if not isinstance(operation, ReadChunk):
             self.operations.append(operation)
-        self._counts[type(operation)] = self.pending(type(operation)) + 1
+        self.pending[type(operation)] += 1
         self._emit(operation)
-
-    def pending(self, kind: type) -> int:
-        """Return the number of pending operations of a type."""
-        return self._counts.get(kind, 0)
 
     def done(self, event: StoreDone) -> None:
         """Record a completed operation."""
@@ -156,7 +153,7 @@ class Disk:
         if isinstance(operation, ReadChunk):
             self.chunk_ended()
             return  # Chunk reads are unordered, so their position says nothing about other operations.
-        self._counts[type(operation)] -= 1
+        self.pending[type(operation)] -= 1
         self.position = event.position
         if event.digest is not None:
             self.digest = event.digest
@@ -166,7 +163,7 @@ class Disk:
     def read_failed(self, position: StorePosition) -> None:
         """Drop the failed ReadLog at the head of the queue and reissue the operations after it."""
         self.position = position  # A background flush may have trimmed the log.
-        self._counts[ReadLog] -= 1
+        self.pending[ReadLog] -= 1
         self.operations.popleft()
         for operation in self.operations:
             self._emit(operation)
@@ -174,7 +171,7 @@ class Disk:
     def chunk_ended(self) -> None:
         """Record that a ReadChunk completed or failed. Other operations are unaffected."""
         # A store failure may have reset the count while this read waited for the throttle.
-        self._counts[ReadChunk] = max(0, self.pending(ReadChunk) - 1)
+        self.pending[ReadChunk] = max(0, self.pending[ReadChunk] - 1)
 
     def failed(self, position: StorePosition) -> None:
         """Reset to `position` after a failure has dropped all pending operations."""
@@ -199,7 +196,7 @@ class Disk:
 
     def read_tail(self, node_id: str) -> None:
         """Read the records whose epochs are unknown, unless a read is already pending."""
-        if not self.is_tail_known and not self.pending(ReadLog):
+        if not self.is_tail_known and not self.pending[ReadLog]:
             self.issue(ReadLog(node_id, self.known_until + 1))
 
     def on_tail_read(self, records: Sequence[LogRecord], node_id: str) -> None:
@@ -286,7 +283,7 @@ class Core:
         """Write the highest known epoch, unless it is durable or an epoch write is pending."""
         # Write the first epoch even if a test disables the rule, or the store would count as lost.
         is_written = self.protections.persists_epoch or self.disk.position.epoch_seen == 0
-        if is_written and self.disk.position.epoch_seen < self.epoch_seen and not self.disk.pending(SeeEpoch):
+        if is_written and self.disk.position.epoch_seen < self.epoch_seen and not self.disk.pending[SeeEpoch]:
             self.disk.issue(SeeEpoch(self.epoch_seen))
 
     def prepare_epoch(self, epoch: int) -> None:
@@ -296,7 +293,7 @@ class Core:
         epoch than any that the masters have committed or reserved for a handoff.
         """
         is_late = epoch <= self.disk.position.epoch_seen or not self.protections.persists_epoch
-        if not is_late and self.view is not None and not self.disk.pending(SeeEpoch):
+        if not is_late and self.view is not None and not self.disk.pending[SeeEpoch]:
             self.disk.issue(SeeEpoch(epoch))
 
     @property
@@ -327,7 +324,7 @@ class Core:
             return None
         is_next = self.used_epoch <= handoff.epoch == self.epoch_seen and view.epoch <= handoff.epoch
         has_whole_log = disk.position.last == disk.last == disk.position.applied == handoff.last
-        return handoff.view_of_successor(view) if is_next and has_whole_log and not disk.pending(TruncateLog) else None
+        return handoff.view_of_successor(view) if is_next and has_whole_log and not disk.pending[TruncateLog] else None
 
     # Forks
 

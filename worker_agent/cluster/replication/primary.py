@@ -358,7 +358,7 @@ class Primary:
 
     def _write(self) -> None:
         disk = self._disk
-        if self._tail.last > disk.last and not disk.pending(AppendRecords) and disk.position.last == disk.last:
+        if self._tail.last > disk.last and not disk.pending[AppendRecords] and disk.position.last == disk.last:
             disk.issue(AppendRecords(self._tail.all_from(disk.last + 1)))
 
     def _advance(self, now: Monotonic) -> None:
@@ -383,7 +383,7 @@ class Primary:
         if now < self._core.promised_until and self._core.protections.waits_out_promise:
             return
         all_acknowledged = all(each.phase is Phase.STREAMING and each.has_acknowledged for each in streams.required)
-        is_durable = disk.position.last == disk.last and not disk.pending(TruncateLog)
+        is_durable = disk.position.last == disk.last and not disk.pending[TruncateLog]
         if not all_acknowledged or not is_durable or streams.durable() < disk.last or not self._core.is_epoch_durable:
             return
         if not streams.required and not self._core.has_session_lease(now):
@@ -411,7 +411,7 @@ class Primary:
 
     def _apply(self) -> None:
         disk = self._disk
-        if disk.pending(ApplyLog) or self._pumped_at < self._core.blocked_until:
+        if disk.pending[ApplyLog] or self._pumped_at < self._core.blocked_until:
             return
         needs_digest = bool(self.view.joining)
         is_missing = disk.digest is None or (needs_digest and disk.digest.sequence < disk.applying)
@@ -436,8 +436,7 @@ class Primary:
 
     def _hand_off(self, now: Monotonic) -> None:
         disk, streams = self._disk, self.streams
-        if not self._core.is_epoch_durable:
-            return
+        assert self._core.is_epoch_durable, "a handoff begins only in a durable epoch"
         if self._handoff is None:
             self._commit(now)
             is_quiet = disk.position.applied == self._tail.last and not disk.operations

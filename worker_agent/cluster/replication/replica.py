@@ -171,7 +171,7 @@ class Replica:
         """Assert the invariants."""
         disk = self._core.disk
         assert disk.applying <= disk.last, "only records in the log are applied"
-        assert disk.position.applied <= disk.applying or disk.pending(BeginCopy), "only a copy undoes applied records"
+        assert disk.position.applied <= disk.applying or disk.pending[BeginCopy], "only a copy undoes applied records"
         assert not (self._lost_reason and self._role), "a lost replica must have no role"
         if self._role:
             self._role.validate()

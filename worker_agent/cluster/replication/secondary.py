@@ -86,7 +86,7 @@ class SecondaryRole:
     def age_s(self, now: Monotonic) -> float:
         """Return the seconds since this replica last knew that it had applied all committed records."""
         # When a copy restarts, readers may see the emptied store before StoreDone arrives here.
-        is_complete = self._disk.position.is_complete and not self._disk.pending(BeginCopy)
+        is_complete = self._disk.position.is_complete and not self._disk.pending[BeginCopy]
         return now - self.fresh_at if is_complete else math.inf
 
     def report(self, now: Monotonic, view: ShardView) -> ReportReplica:
@@ -135,7 +135,7 @@ class SecondaryRole:
                 self._on_handoff(now, message.handoff)
             case _:
                 pass
-        if self._disk.pending(BeginCopy) and self._disk.position.last:
+        if self._disk.pending[BeginCopy] and self._disk.position.last:
             self._report_clearing()
 
     def renew_lease(self, now: Monotonic, node_id: str, epoch: int, last: int, heard_at: Monotonic) -> bool:
@@ -234,7 +234,7 @@ class SecondaryRole:
         if self._fresh_next is None and self.fresh_at < heard_at <= now:
             self._fresh_next = (append.committed_sequence, heard_at)
         # New records are acknowledged once they are on disk; a heartbeat does not wait for them.
-        if not append.records or not (self._pending or disk.pending(AppendRecords)):
+        if not append.records or not (self._pending or disk.pending[AppendRecords]):
             self._owes_ack = True
 
     def _note_sent(self, sent_at_us: int) -> None:
@@ -267,7 +267,7 @@ class SecondaryRole:
             self._pending.pop()
         if disk.last > last:
             disk.issue(TruncateLog(last))
-        elif disk.known_until > last:
+        else:
             disk.truncate(last)
 
     def _acknowledge(self, now: Monotonic) -> None:
@@ -385,22 +385,22 @@ class SecondaryRole:
         self._compare_digests()
         if self._probe_us is not None:
             self._send_position(self._probe_us)
-        elif self._owes_ack and core.is_epoch_durable and not disk.pending(TruncateLog):
+        elif self._owes_ack and core.is_epoch_durable and not disk.pending[TruncateLog]:
             self._owes_ack = False
             self._acknowledge(now)
 
     def _write(self) -> None:
         disk, core = self._disk, self._core
-        if self._pending and not disk.pending(AppendRecords):
+        if self._pending and not disk.pending[AppendRecords]:
             records, self._pending = tuple(self._pending), []
             disk.issue(AppendRecords(records))
-        if not disk.pending(ApplyLog):
+        if not disk.pending[ApplyLog]:
             up_to = min(self._committed, self._matched, disk.last)
             if (wanted := self._wanted_digest()) is not None and wanted <= max(up_to, disk.applying):
                 disk.issue(ApplyLog(wanted, core.keeps_tombstones, needs_digest=True))
             elif up_to > disk.applying:
                 disk.issue(ApplyLog(up_to, core.keeps_tombstones))
-        if self._has_last_chunk and not disk.pending(MergeChunk) and not disk.pending(FinishCopy):
+        if self._has_last_chunk and not disk.pending[MergeChunk] and not disk.pending[FinishCopy]:
             position = disk.position
             if position.applied >= position.copy_read_at:
                 self._has_last_chunk, self._cursor = False, None
@@ -412,13 +412,13 @@ class SecondaryRole:
         if expected is None or expected.sequence < max(disk.applying, self._compared_until) or self.is_different:
             return None
         is_known = disk.digest is not None and disk.digest.sequence == expected.sequence
-        return None if is_known or not disk.position.is_complete or disk.pending(BeginCopy) else expected.sequence
+        return None if is_known or not disk.position.is_complete or disk.pending[BeginCopy] else expected.sequence
 
     def _compare_digests(self) -> None:
         expected, own = self._primary_digest, self._disk.digest
         if expected is None or own is None or own.sequence != expected.sequence or not self._disk.position.is_complete:
             return
-        if self.is_different or self._compared_until > expected.sequence or self._disk.pending(BeginCopy):
+        if self.is_different or self._compared_until > expected.sequence or self._disk.pending[BeginCopy]:
             return
         view = self._core.view
         if own != expected:

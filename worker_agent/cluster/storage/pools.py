@@ -69,8 +69,10 @@ class SerialThread:
                 outcome = future.set_result, function(*arguments)
             except Exception as error:
                 outcome = future.set_exception, error
-            with suppress(RuntimeError):  # The loop has been closed.
+            try:
                 future.get_loop().call_soon_threadsafe(_resolve, future, *outcome)
+            except RuntimeError:  # The loop has been closed.
+                continue
 
 
 def _resolve(future: asyncio.Future[Any], setter: Callable[[Any], None], outcome: object) -> None:
