@@ -116,8 +116,8 @@ def _serving_peers(draft: Draft, shard: Shard, node_id: str) -> list[str]:
 
 def _lose_joining(draft: Draft, shard: Shard, loss: Loss) -> None:
     move = draft.move_on(shard.id)
-    if move is not None and move.target == loss.node_id:
-        roll_back(draft, move, f"its target {loss.node_id} is {loss.why}")
+    assert move is not None, "a joining replica is the target of its shard's move"
+    roll_back(draft, move, f"its target {loss.node_id} is {loss.why}")
 
 
 def _lose_in_sync(draft: Draft, shard: Shard, loss: Loss) -> None:

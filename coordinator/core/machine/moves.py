@@ -131,8 +131,6 @@ def _check_move(draft: Draft, shard: Shard, kind: MoveKind, source: str, target:
     if kind is MoveKind.SURPLUS:
         if source == shard.primary:
             raise precondition(f"worker {source} is primary of shard {shard.id}; transfer the role first")
-        if len(shard.in_sync) < 2:
-            raise precondition(f"worker {source} has the last copy of shard {shard.id}")
         return
     node = draft.node(target)
     if kind is MoveKind.TRANSFER:
@@ -211,8 +209,7 @@ def remove_replica(draft: Draft, command: command_pb2.RemoveReplica) -> None:
     require_epoch(shard, command.expected_epoch)
     if move.phase is not MovePhase.REMOVING:
         raise precondition(f"move {move.id} is in phase {move.phase.name.lower()}, not removing")
-    if move.source == shard.primary or without_name(shard.in_sync, move.source) == ():
-        raise precondition(f"worker {move.source} is still needed by shard {shard.id}")
+    assert move.source != shard.primary, "the source of a removing move is never the primary"
     if not draft.node(shard.primary).is_serving:
         raise precondition(f"worker {move.source} is needed by shard {shard.id} until {shard.primary} serves")
     _release_source(draft, move, shard)

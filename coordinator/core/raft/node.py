@@ -443,10 +443,10 @@ class RaftNode:
         consensus = self._consensus
         if consensus is None:
             return
+        assert self._components is not None
         try:
             consensus.step()
-            if self._components:
-                self._components.voter_identity.update()
+            self._components.voter_identity.update()
         except Exception as error:
             # The step may be partly done, so it is not safe to continue.
             self._fail(error)

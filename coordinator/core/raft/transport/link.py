@@ -165,8 +165,8 @@ class PeerLink(asyncio.Protocol):
         certificate = self.transport.get_extra_info("peercert")
         node = self._owner.check_hello(frame.hello, self._dialled_id, peer_identity(certificate))
         self._splitter.bytes_max = FRAME_BYTES_MAX
-        if self._hello_timer:
-            self._hello_timer.cancel()
+        assert self._hello_timer is not None
+        self._hello_timer.cancel()
         if not self._dialled_id:
             self.write(pack(self._owner.hello(node.id)))
         self.peer = node

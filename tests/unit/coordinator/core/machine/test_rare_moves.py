@@ -9,6 +9,7 @@ import pytest
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common.model import MovePhase
 from coordinator.core.machine.restoring import base_sequence_at
+from coordinator.core.machine.shard_summary import shards_with_problems
 from tests.support.drivers.machine import MachineDriver
 from tests.unit.coordinator.core.machine.test_shards import cluster, hear, suspect
 
@@ -111,3 +112,28 @@ def test_a_replica_is_no_longer_eligible_once_its_primary_needs_no_second() -> N
     assert driver.shard(1).eligible == ("b",)
     driver.accept(register_node={"node": node | {"min_in_sync": 1}})
     assert driver.shard(1).eligible == ()
+
+
+def test_a_lossless_recovery_keeps_the_earliest_unacknowledged_position() -> None:
+    """A later report does not replace a pending position, and the recovery closes it with its own epoch."""
+    driver = cluster(replicas="ab", held=(1,))
+    driver.accept(register_node={"node": {"id": "a", "incarnation": "1", "weight": 1, "min_in_sync": 2}})
+    suspect(driver, "b")
+    epoch = driver.shard(1).epoch
+    for sequence in (5, 9):
+        position = {"shard_id": 1, "epoch": epoch, "last_sequence": sequence, "last_epoch": 1}
+        driver.accept(record_forks={"unacknowledged": [position]})
+    hear(driver, "b")
+    driver.accept(recover_shard={"shard_id": 1, "expected_epoch": epoch, "node_id": "b", "is_lossless": True})
+    tail = driver.shard(1).unacknowledged
+    assert tail is not None
+    assert (tail.last_sequence, tail.epoch) == (5, driver.shard(1).epoch)
+    assert driver.state.lossy_recoveries == 0
+
+
+def test_a_shard_has_a_problem_while_its_primary_does_not_serve() -> None:
+    """The only replica stays in sync when it is suspect, so the replica count does not show the problem."""
+    driver = cluster(replicas="a", shards=1, held=(1,))
+    assert shards_with_problems(driver.state) == []
+    suspect(driver, "a")
+    assert shards_with_problems(driver.state) == [driver.shard(1)]

@@ -16,6 +16,8 @@ from tests.unit.coordinator.core.machine.test_shards import cluster, suspect
 
 BALANCE = types_pb2.MOVE_KIND_BALANCE
 TRANSFER = types_pb2.MOVE_KIND_TRANSFER
+REPAIR = types_pb2.MOVE_KIND_REPAIR
+SURPLUS = types_pb2.MOVE_KIND_SURPLUS
 
 
 def of_worker(name: str, **fields: object) -> dict[str, object]:
@@ -51,6 +53,14 @@ REFUSED: dict[str, dict[str, object]] = {
     "nothing to drain": {"drain_node": {"node_id": "left"}},
     "cannot be marked as slow": {"set_node_slow": of_worker("down", is_slow=True)},
     "only one may be": {"set_node_slow": of_worker("c", is_slow=True)},
+    "it must register first": {"activate_node": of_worker("down")},
+    "it cannot be suspected": {"suspect_node": of_worker("down")},
+    "has never been assigned": {"start_move": {"shard_id": 4, "target": "c", "kind": REPAIR}},
+    "must have no source": move("a", "c", REPAIR),
+    "must have no target": move("b", "c", SURPLUS),
+    "does not hold shard 1": move("c", "slow", BALANCE),
+    "already holds shard 1": move("a", "b", BALANCE),
+    "the primary down of shard 2 is not serving": {"split_shard": {"shard_id": 2}},
     "has no kind": move("a", "c", types_pb2.MOVE_KIND_UNSPECIFIED),
     "cannot transfer the primary": move("b", "a", TRANSFER),
     "is down and cannot receive a shard": move("a", "down", BALANCE),
@@ -71,6 +81,8 @@ def test_a_command_is_refused(message: str) -> None:
     "operation",
     [
         {"expire_node": of_worker("down")},
+        {"leave_node": of_worker("left")},
+        {"set_node_weight": {"node_id": "a", "weight": 1}},
         {"set_node_stopping": of_worker("down")},
         {"set_node_slow": of_worker("slow", is_slow=True)},
         {"record_forks": {"forks": [{"shard_id": 99, "epoch": 1}]}},
@@ -80,6 +92,25 @@ def test_a_command_is_refused(message: str) -> None:
 def test_a_repeated_or_late_command_changes_nothing(operation: dict[str, object]) -> None:
     transition = troubled_cluster().accept(**operation)
     assert (transition.changes, transition.records) == ((), ())
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        {"suspect_node": of_worker("c")},
+        {"drain_node": {"node_id": "c"}},
+        {"record_forks": {"forks": [{"shard_id": 1, "epoch": 1}]}},
+    ],
+    ids=lambda operation: next(iter(operation)),
+)
+def test_a_command_takes_effect_only_once(operation: dict[str, object]) -> None:
+    """A controller that repeats a command after a timeout changes nothing the second time."""
+    driver = troubled_cluster()
+    before = driver.state
+    after = driver.accept(**operation).state
+    assert (after.nodes, after.shards) != (before.nodes, before.shards)
+    repeated = driver.accept(**operation)
+    assert (repeated.changes, repeated.records) == ((), ())
 
 
 @pytest.mark.parametrize(("cluster_id", "shards", "message"), [("", 1, "has no id"), ("c1", 0, "is out of range")])

@@ -1,7 +1,9 @@
 """The replica count and `min_in_sync` follow the workers."""
 
 from coordinator.api.v1 import command_pb2, types_pb2
+from coordinator.common.model import ClusterSettings
 from coordinator.core.control.assignment import build_assignment
+from coordinator.core.machine.replica_count import copies_on
 from tests.support.drivers.machine import MachineDriver
 
 
@@ -60,3 +62,9 @@ def test_records_count_as_unacknowledged_only_until_the_shard_is_writable() -> N
     machine.accept(expire_node=command_pb2.ExpireNode(node_id="w3"))
     machine.accept(record_forks=command_pb2.RecordForks(unacknowledged=[tail]))
     assert (machine.shard(1).eligible, machine.shard(1).unacknowledged) == (("w3",), None)
+
+
+def test_a_fixed_replica_count_is_limited_only_by_the_machines() -> None:
+    """Without `replicas_max`, the fourth machine holds a copy too."""
+    settings = ClusterSettings(replicas=4, replicas_max=0)
+    assert [copies_on(machines, settings) for machines in range(6)] == [1, 1, 2, 3, 4, 4]

@@ -10,6 +10,7 @@ from coordinator.common.model import MoveKind, NodeState
 from coordinator.core.machine.state import State
 from coordinator.core.placement import initial
 from coordinator.core.placement.exchange import keeps_spread
+from coordinator.core.placement.maintenance import describe
 from coordinator.core.placement.plan import PlannedMove
 from coordinator.core.placement.projection import ring_member
 from coordinator.core.placement.shares import divide_by_weight, fair_shares
@@ -98,3 +99,34 @@ def test_a_first_assignment_is_complete_even_if_refining_it_ends_early(monkeypat
     monkeypatch.setattr(initial, "REFINE_ROUNDS_MAX", 0)
     state = assigned(cluster(named(3)), PLANNER)
     assert {len(shard.in_sync) for shard in state.shards.values()} == {2}
+
+
+def test_a_drain_prefers_a_worker_that_has_held_the_shard() -> None:
+    """That worker may need only the log, whichever one the ring would choose."""
+    workers = [drained(node) if node.id == "w2" else node for node in named(4)]
+    for returned in ("w3", "w4"):
+        (move,) = plan_of(one_shard("w1", "w2", workers=workers, absent=(returned,))).moves
+        assert (move.source, move.target) == ("w2", returned)
+
+
+def test_a_shard_that_is_being_split_is_not_moved() -> None:
+    """The drain waits for the split to end."""
+    state = surplus("w2")
+    (move,) = plan_of(state).moves
+    assert not plan_of(running(state, replace(move, kind=MoveKind.SPLIT, source=""))).moves
+
+
+def test_balancing_takes_no_replica_from_a_worker_that_is_down() -> None:
+    """Repair replaces that replica, while the other shards are balanced."""
+    state = cluster([*named(3), worker("w4", state=NodeState.DOWN)], shards=8)
+    for shard_id in range(1, 8):
+        state = with_shard(state, shard_id, "w1", "w2")
+    state = with_shard(state, 8, "w1", "w2", "w4")
+    sources = {move.source for move in plan_of(state).moves if move.kind is MoveKind.BALANCE}
+    assert sources
+    assert "w4" not in sources
+
+
+def test_a_slow_worker_is_described_as_slow() -> None:
+    """Its state is still active, which would not explain why it receives no shard."""
+    assert describe(replace(worker("w1"), slow_reason="its disk is slow")) == "slow"

@@ -97,3 +97,44 @@ async def test_a_barrier_ends_with_its_master() -> None:
     with pytest.raises(NoLeader, match="m1 stopped"):
         await waiting
     await made.close()
+
+
+async def test_a_command_that_the_old_leader_refused_is_proposed_again() -> None:
+    """The refusal is definite, so the caller sees only the second outcome."""
+    engine, made = proposals()
+    proposing = asyncio.create_task(made.propose(command("x")))
+    (await engine.asked.get())(None, FAIL_REASON.NOT_LEADER)
+    result = command_pb2.CommandResult()
+    (await engine.asked.get())(result, FAIL_REASON.SUCCESS)
+    assert await proposing is result
+
+
+async def test_an_answer_for_a_cancelled_proposal_is_dropped() -> None:
+    """The engine's callback does not raise, which would stop the node."""
+    engine, made = proposals()
+    proposing = asyncio.create_task(made.propose(command("x")))
+    answer = await engine.asked.get()
+    proposing.cancel()
+    answer(command_pb2.CommandResult(), FAIL_REASON.SUCCESS)
+    with pytest.raises(asyncio.CancelledError):
+        await proposing
+
+
+async def test_an_answer_just_before_the_deadline_counts() -> None:
+    """After a stall, the answer and the timeout are handled in the same iteration of the event loop."""
+    engine, made = proposals()
+    proposing = asyncio.create_task(made.propose(command("x"), 60.0))
+    answer = await engine.asked.get()
+    (future,) = made._waiting
+    result = command_pb2.CommandResult()
+    answer(result, FAIL_REASON.SUCCESS)
+    made._expire(future)
+    assert await proposing is result
+
+
+async def test_a_stopped_master_proposes_nothing() -> None:
+    """The failure is definite, although the master last knew a leader."""
+    _, made = proposals()
+    made.consensus = None
+    with pytest.raises(NoLeader, match="master m1 is not running"):
+        await made.propose(command("x"))

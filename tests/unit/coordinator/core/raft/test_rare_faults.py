@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import zlib
 from contextlib import closing
 from pathlib import Path
@@ -10,16 +11,18 @@ from unittest.mock import Mock
 import pytest
 from pysyncobj.node import Node
 
-from coordinator.common.model.errors import ConfigError, CorruptData, InvalidRequest
+from coordinator.common.config.settings import RaftSettings
+from coordinator.common.model.errors import ConfigError, CorruptData, InvalidRequest, Refused
 from coordinator.core.raft import ApplyFailed
 from coordinator.core.raft.interface import Listeners
 from coordinator.core.raft.protocol import engine
 from coordinator.core.raft.protocol.append_rules import adjust_append
 from coordinator.core.raft.protocol.entry import COMMAND_BYTES_MAX, NO_OP
+from coordinator.core.raft.protocol.leader_transfer import transfer_leadership
 from coordinator.core.raft.protocol.proposals import check_size
 from coordinator.core.raft.protocol.voters import VoterStatus
-from coordinator.core.raft.stats import RECENT_S, RECENT_SYNCS, RecentSyncs
-from coordinator.core.raft.storage import snapshot
+from coordinator.core.raft.stats import RECENT_S, RECENT_SYNCS, DurationHistogram, RecentSyncs
+from coordinator.core.raft.storage import log, snapshot
 from coordinator.core.raft.storage.files import PREVIOUS_NAME, SNAPSHOT_NAME
 from coordinator.core.raft.storage.identity import DiskIdentity
 from coordinator.core.raft.storage.recovery import recover_state
@@ -31,7 +34,7 @@ from coordinator.core.raft.transport.frames import ProtocolViolation
 from tests.support.raft.machine import MACHINE
 from tests.support.raft.network import InlineExecutor, network
 from tests.unit.coordinator.core.raft.test_log import entries, fill, open_journal
-from tests.unit.coordinator.core.raft.test_snapshot import make_store, snapshot_at
+from tests.unit.coordinator.core.raft.test_snapshot import LateExecutor, make_store, snapshot_at
 
 
 def record(index: int, payload: bytes = b"\x00command") -> bytes:
@@ -75,10 +78,42 @@ def test_only_a_whole_record_proves_that_the_log_went_on(tmp_path: Path) -> None
     assert has_later_record(segment, torn + next_index + b"\xff" * 40 + record(2))
 
 
+def test_a_conflict_at_the_start_of_a_segment_leaves_the_previous_one_whole(tmp_path: Path) -> None:
+    """The truncation removes whole segments only."""
+    second_segment = fill(tmp_path, 20)[1]
+    index = int(second_segment.stem.removeprefix("journal-"))
+    replacement = next(entries(index, index, term=2))
+    with closing(open_journal(tmp_path)) as raft_log:
+        raft_log.add(*replacement)
+    with closing(open_journal(tmp_path)) as raft_log:
+        assert raft_log[:] == [*entries(1, index - 1), replacement]
+
+
+def test_a_failed_sync_is_not_retried_to_mark_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel may have dropped the pages, so a retry would mark lost entries as durable."""
+    with closing(open_journal(tmp_path)) as raft_log, monkeypatch.context() as patch:
+        raft_log.add(*next(entries(1, 1)))
+        fdatasync = Mock(side_effect=[OSError("I/O error"), None])
+        patch.setattr(log, "_fdatasync", fdatasync)
+        with pytest.raises(OSError, match="I/O error"):
+            raft_log.sync()
+        raft_log.mark()
+        assert fdatasync.call_count == 1
+
+
 def test_no_state_is_recovered_without_the_start_of_the_log(tmp_path: Path) -> None:
     fill(tmp_path, 20)[0].unlink()
     with pytest.raises(CorruptData, match="no snapshot before it"):
         recover_state(tmp_path)
+
+
+def test_state_is_recovered_from_a_log_without_a_snapshot(tmp_path: Path) -> None:
+    """A young cluster has written no snapshot yet."""
+    with network(tmp_path) as net:
+        leader = net.elect()
+        term = net.masters[leader].term
+    recovered = recover_state(tmp_path / leader)
+    assert (recovered.master_id, recovered.term) == (leader, term)
 
 
 def test_no_state_is_recovered_with_a_corrupt_vote_file(tmp_path: Path) -> None:
@@ -149,6 +184,56 @@ def test_a_master_whose_disk_does_not_vote_takes_no_leadership(tmp_path: Path) -
         assert (learner.term, net.leader()) == (term, leader)
 
 
+def test_a_leader_of_five_has_no_lease_from_one_follower(tmp_path: Path) -> None:
+    """A new leader needs acknowledgements from two followers, which make a majority with itself."""
+    with network(tmp_path, ids=("m1", "m2", "m3", "m4", "m5")) as net:
+        name = net.elect()
+        leader = net.masters[name]
+        assert leader.has_lease
+        acknowledged = leader.elections._acked_sent_us
+        for follower in list(acknowledged)[1:]:
+            del acknowledged[follower]
+        assert not leader.has_lease
+
+
+def test_a_snapshot_is_installed_although_its_sender_is_gone(tmp_path: Path) -> None:
+    """An election begins between the last chunk and the installation, so there is no leader to answer."""
+    with network(tmp_path, settings=RaftSettings(snapshot_entries=20)) as net:
+        leader = net.elect()
+        name = next(each for each in net.ids if each != leader)
+        net.stop(name)
+        for number in range(50):
+            net.commit(leader, f"entry {number}")
+        follower = net.start(name)
+        late = LateExecutor()
+        follower._snapshots._executor = late
+        net.run(lambda: follower._snapshots.is_checking)
+        late.run()
+        follower._snapshots._executor = InlineExecutor()
+        follower._engine.become_follower(follower.term + 1)
+        follower.step()
+        assert follower.applied_index >= 20
+        assert follower.leader_id is None
+
+
+def test_an_election_timer_that_is_set_during_a_tick_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A tick that may not campaign suspends the timer, and must not restore the old value over a new one."""
+    with network(tmp_path) as net:
+        raft_engine = net.masters["m1"]._engine
+        election_at_s = raft_engine.election_at_s()
+        net.now_s += 60
+        monkeypatch.setattr(raft_engine, "doTick", lambda _: raft_engine.postpone_election())
+        raft_engine.tick(may_campaign=False)
+        assert raft_engine.election_at_s() > net.now_s > election_at_s
+
+
+def test_no_snapshot_chunk_is_read_for_a_congested_follower(tmp_path: Path) -> None:
+    """The chunks would only pile up in the send queue."""
+    store = make_store(tmp_path, InlineExecutor())
+    store.may_send = Mock(return_value=False)
+    assert store.getTransmissionData(Node("m2")) is None
+
+
 # Callers
 
 
@@ -175,3 +260,20 @@ def test_only_enough_recent_syncs_have_a_median() -> None:
         syncs.observe(started_s=0.5, ended_s=1.0)
     assert syncs.median_ms(now_s=1.0) == 500
     assert syncs.median_ms(now_s=2.0 + RECENT_S) == 0
+
+
+def test_the_buckets_of_a_histogram_are_cumulative() -> None:
+    """Prometheus expects each bucket to include the lower ones."""
+    histogram = DurationHistogram((0.1, 1.0))
+    for seconds in (0.05, 0.1, 0.5, 7.0):
+        histogram.observe(seconds)
+    assert histogram.buckets() == [("0.1", 2), ("1.0", 3), ("+Inf", 4)]
+
+
+async def test_leadership_is_not_transferred_to_a_master_with_a_wrong_clock() -> None:
+    """The refusal comes before any request to that master."""
+    consensus = Mock()
+    consensus.elections.clock_guard.ineligible_status.return_value = Mock(offset_s=90.0)
+    with pytest.raises(Refused, match="the wall clock of master m2"):
+        await transfer_leadership(consensus, Mock(), "m2", RaftSettings(), asyncio.Event())
+    consensus.transfer.assert_not_called()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator
 from typing import Any
 from unittest.mock import Mock
@@ -12,7 +13,7 @@ import pytest
 from coordinator.api.v1.replication_pb2 import ShardMessage
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Unreachable
 from worker_agent.cluster.replication import transport
-from worker_agent.cluster.replication.transport import IDLE_TIMEOUT_S, Replication
+from worker_agent.cluster.replication.transport import IDLE_TIMEOUT_S, QUEUE_BYTES_MAX, QUEUE_STALL_S, Replication
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -25,6 +26,8 @@ class Call:
         self.ended = asyncio.Event()
         self.cancel = self.finish = self.ended.set
         self.send = Mock()
+        self.link = Mock(loop=asyncio.get_running_loop())
+        self.unacked_bytes = 0
 
     def __await__(self) -> Any:
         if self._failure:
@@ -96,3 +99,34 @@ async def test_a_stream_must_name_this_cluster_and_its_own_worker(
         await streams.Open(Call(), context_of(cluster="other"))
     with pytest.raises(Forbidden, match="identifies as worker 'w2'"):
         await streams.Open(Call(), context_of())
+
+
+async def test_a_repeated_failure_is_logged_once(
+    streams: Replication, links: Mock, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A peer that stays down does not fill the log."""
+    links.call.side_effect = lambda *_, **__: Call(Unreachable("refused"))
+    with caplog.at_level(logging.INFO):
+        streams.follow({"w2": "there"})
+        await asyncio.sleep(10)
+    assert links.call.call_count > 1
+    assert caplog.text.count("cannot replicate to worker w2") == 1
+
+
+async def test_a_stream_is_closed_only_if_its_full_queue_stalls(
+    streams: Replication, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A burst may overfill the send queue, but a peer that reads nothing cannot hold that memory for long."""
+    monkeypatch.setattr(transport, "caller_of", lambda _: None)
+    call = Call()
+    serving = asyncio.create_task(streams.Open(call, context_of()))
+    await asyncio.sleep(1)
+    call.send.reset_mock()
+    streams.send("w2", ShardMessage(), is_response=True)
+    call.unacked_bytes = QUEUE_BYTES_MAX + 1
+    streams.send("w2", ShardMessage(), is_response=True)
+    assert (call.send.call_count, call.ended.is_set()) == (2, False)
+    await asyncio.sleep(QUEUE_STALL_S + 1)
+    streams.send("w2", ShardMessage(), is_response=True)
+    assert call.ended.is_set()
+    await serving
