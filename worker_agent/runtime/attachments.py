@@ -139,8 +139,8 @@ class ChatMessages:
     async def inline_part(self, part: object) -> object:
         """Return a content part that a chat client has sent. An inline image is converted as an attachment is."""
         match part:
-            case {"type": "image_url", "image_url": {"url": str(url), **options}}:
-                pass
+            case {"type": "image_url", "image_url": {"url": str(url)} as image}:
+                options = dict(image)
             case {"type": "file", "file": {"file_data": str(url)}}:
                 options = {}
             case _:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.api.v1.replication_pb2 import Append, LeasesRenewed, ShardMessage
+from coordinator.api.v1.replication_pb2 import Append, LeasesRenewed, Refuse, ShardMessage
 from coordinator.common.model import Monotonic
 from coordinator.common.model.errors import NotPrimary
 from coordinator.common.model.shard import Fork
@@ -146,7 +146,7 @@ def test_a_refusal_from_a_broken_stream_starts_no_probe() -> None:
     cluster = Cluster("w1", "w2")
     primary = cluster.form("w1", "w2")
     cluster.cut("w1", "w2")
-    primary.feed(PeerMessage("w2", ShardMessage(shard_id=SHARD, epoch=1, refuse={}), is_response=True))
+    primary.feed(PeerMessage("w2", ShardMessage(shard_id=SHARD, epoch=1, refuse=Refuse()), is_response=True))
     assert progress_of_w2(primary).phase is Phase.DISCONNECTED
 
 
