@@ -25,7 +25,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          fetch-depth: 0  # The upgrade tests start from the newest release's tag.
+          fetch-depth: 0  # The upgrade tests start from the previous release's commit.
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"

@@ -20,7 +20,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          fetch-depth: 0  # The upgrade tests start from the newest release's tag.
+          fetch-depth: 0  # The upgrade tests start from the previous release's commit.
       - name: Let git read the checkout, which belongs to a user outside the container
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2

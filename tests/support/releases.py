@@ -12,6 +12,8 @@ from coordinator.common.runtime.build import PACKAGES
 from coordinator.core.machine.machine import CLUSTER_VERSION
 from tools.dev.environment import ROOT
 
+PREVIOUS_RELEASE = "e9dc38059b60c48e4c840b73514c1908a4b02f69"
+"""The commit of version 0.1.0. Unlike a tag, it is in every clone that has the history."""
 _VERSION_FILE = "coordinator/core/machine/machine.py"
 
 
@@ -25,12 +27,10 @@ class Upgrade:
 
 
 def prepare_upgrade(scratch: Path) -> Upgrade:
-    """Return an upgrade from the newest release to this code. Without one, from this code to a higher version of it."""
+    """Return an upgrade from the previous release to this code. Without it, from this code to a higher version."""
     scratch.mkdir(exist_ok=True)
-    tags = earlier_releases()
-    if tags:
-        archive = subprocess.check_output(["git", "archive", tags[-1], *PACKAGES], cwd=ROOT)
-        subprocess.run(["tar", "x"], input=archive, cwd=scratch, check=True)
+    if has_previous_release():
+        extract_previous_release(scratch, *PACKAGES)
         upgrade = Upgrade(old=scratch, new=ROOT, new_cluster_version=CLUSTER_VERSION)
     else:
         upgrade = Upgrade(old=ROOT, new=scratch, new_cluster_version=CLUSTER_VERSION + 1)
@@ -39,12 +39,17 @@ def prepare_upgrade(scratch: Path) -> Upgrade:
     return upgrade
 
 
-def earlier_releases() -> list[str]:
-    """Return the tags of the releases that precede the checked-out commit, oldest first."""
+def has_previous_release() -> bool:
+    """Return whether this checkout has the history. A source archive and a shallow clone do not."""
     if not (ROOT / ".git").exists() or not shutil.which("git"):
-        return []
-    command = ["git", "tag", "--list", "v[0-9]*", "--merged=HEAD", "--no-contains=HEAD", "--sort=version:refname"]
-    return subprocess.check_output(command, cwd=ROOT, text=True).split()
+        return False
+    return subprocess.run(["git", "cat-file", "-e", PREVIOUS_RELEASE], cwd=ROOT, capture_output=True).returncode == 0
+
+
+def extract_previous_release(directory: Path, *paths: str) -> None:
+    """Write the previous release's files into a directory: those under `paths`, or else all."""
+    archive = subprocess.check_output(["git", "archive", PREVIOUS_RELEASE, *paths], cwd=ROOT)
+    subprocess.run(["tar", "x"], input=archive, cwd=directory, check=True)
 
 
 def _copy_code(directory: Path, *, cluster_version: int) -> None:

@@ -59,6 +59,9 @@ echo nameserver 10.0.2.3 > /etc/resolv.conf  # slirp4netns
 rm /etc/hostname
 exec setpriv --pdeathsig=KILL /lib/systemd/systemd
 """
+_UNCOVER_PROC = """
+while mount=$(findmnt -nlo target | grep ^/proc/ | head -1); [ "$mount" ]; do umount -l $mount; done
+"""
 
 
 @dataclass(frozen=True)
@@ -126,6 +129,10 @@ class Host:
         """Create a file and its directory."""
         (file := self.root / path.removeprefix("/")).parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
+
+    def allow_sandboxes(self) -> None:
+        """Remove what nspawn mounts over /proc, which a real machine lacks. The host must not write there later."""
+        self.run(_UNCOVER_PROC)
 
     @contextmanager
     def online(self) -> Iterator[None]:

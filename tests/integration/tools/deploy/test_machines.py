@@ -14,15 +14,13 @@ import pytest
 
 from tests.integration.tools.deploy.hosts import INSTALL_S, SYSTEM_PATH, Host, Network, Volume, checkout, debian_tree
 from tests.integration.tools.deploy.sandbox import APP, PUBLIC_ADDRESS, Gateway, check_sandbox, serve_public_page
-from tests.support.samples import block
+from tests.support.samples import block, blocks
 from tools.dev.environment import ROOT
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3 * INSTALL_S)]
 
 INSTALL = "clusterctl serve install --separate-accounts"
 _PREPARE = """
-# A real machine has nothing mounted over /proc. After the boot, nothing here writes to it.
-while mount=$(findmnt -nlo target | grep ^/proc/ | head -1); [ "$mount" ]; do umount -l $mount; done
 useradd -m -g users operator
 echo 'operator ALL=NOPASSWD: ALL' > /etc/sudoers.d/operator
 install -D /dev/stdin -m 644 ~operator/.ssh/authorized_keys <<< '{key}'
@@ -48,6 +46,7 @@ class Site:
         self.workstation.write("/root/.ssh/config", "User operator\nStrictHostKeyChecking accept-new\nLogLevel ERROR\n")
         key = self.run("ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519; cat ~/.ssh/id_ed25519.pub")
         for machine in self.machines:
+            machine.allow_sandboxes()
             machine.run(_PREPARE.format(key=key))
             machine.write("/opt/fleet-coordinator/app/my_agent.py", APP.read_text())
             machine.directory = "/home/operator"
@@ -109,7 +108,8 @@ def test_the_restart_loop_applies_an_app_with_a_sandbox(site: Site) -> None:
             machine.run("systemctl daemon-reload")
     serve_public_page(site.workstation)
     before = {machine: set(process_ids(machine)) for machine in site.machines[:3]}
-    site.run(block("deploy/machines.md", "Upgrade"))
+    _, restart = blocks("deploy/machines.md", "Upgrade")
+    site.run(restart)
     assert all(old.isdisjoint(process_ids(machine)) for machine, old in before.items())
     site.check_chat()
     gateway = Gateway(site.workstation, "http://10.0.0.1:7501", site.run("clusterctl tokens create website"))
