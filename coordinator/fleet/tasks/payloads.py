@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 from coordinator.fleet.tasks.json_budget import JsonBudget, current_json_budget
 from coordinator.fleet.tasks.losses import report_losses
 from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS, find_unset
+from coordinator.fleet.tasks.unset_spacing import space_unset
 
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 _encode_ascii = json.JSONEncoder(allow_nan=False, separators=(",", ":")).encode
@@ -25,14 +26,24 @@ _NUMPY = {"b": bool, "i": int, "u": int, "f": float}
 """The Python type to which a NumPy scalar is converted, by its `dtype.kind`."""
 
 
-def to_json(value: object, *, converts_keys: bool = False) -> str:
-    """Return a value as JSON text. Raises ValueError; see `to_plain`."""
+def to_json(value: object, *, converts_keys: bool = False, keeps_unset: bool = False) -> str:
+    """Return a value as JSON text. Raises ValueError; see `to_plain`.
+
+    Args:
+        keeps_unset: Let `restore_unset` find the unset fields of its models.
+    """
     try:
-        text = _encode(value if isinstance(value, str) else to_plain(value, converts_keys=converts_keys))
+        if isinstance(value, str):
+            text = _encode(value)
+            text.encode()  # Refuses lone surrogates.
+            return text
+        converter = _Converter(_refuse, current_json_budget.get())
+        plain = converter.convert(value, converts_keys)
+        text = _encode(plain)
+        text.encode()
+        return space_unset(value, plain, _encode) if keeps_unset and converter.has_models else text
     except (TypeError, RecursionError) as error:
         raise ValueError(str(error)) from None
-    text.encode()  # Refuses lone surrogates.
-    return text
 
 
 def plain_to_json(value: object) -> str:
@@ -85,6 +96,7 @@ class _Converter:
     budget: JsonBudget | None
     own_forms: int = 0
     """The number of values, such as bytes and sets, that were converted differently than pydantic would."""
+    has_models: bool = False
 
     def convert(self, value: Any, converts_keys: bool) -> Any:
         match value:
@@ -139,6 +151,7 @@ class _Converter:
         The model's JSON mode is preferred, because it runs all its serializers. It is not used if the model holds
         values, such as bytes or sets, that this module encodes differently.
         """
+        self.has_models = True
         dump = partial(model.__pydantic_serializer__.to_python, model, by_alias=True)
         with_subclasses = _subclass_options(dump)
         own_forms_before = self.own_forms

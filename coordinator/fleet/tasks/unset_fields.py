@@ -2,6 +2,7 @@
 
 The JSON itself keeps every field, because its reader may take it as a dictionary, or need the fields to choose a class.
 The unset ones are listed beside it, in the form of pydantic's `exclude`: `{"patch": {"email": true}}`.
+Tasks' results and state values have no room for a list, and use unset_spacing.py.
 """
 
 from __future__ import annotations

@@ -13,6 +13,11 @@ class Tree(BaseModel):
     children: list["Tree"] = []
 
 
+class Address(BaseModel):
+    city: str | None = None
+    street: str | None = None
+
+
 @app.task(serial=True)
 async def chat(ctx: Context, message: str) -> int:
     """Echo the words, and return the number of messages from this user."""
@@ -42,6 +47,24 @@ async def invert(ctx: Context, number: int) -> float:
 
 
 app.pipeline("share", width, invert)
+
+
+@app.task
+async def locate(city: str) -> Address:
+    return Address(city=city)
+
+
+@app.task
+async def move(ctx: Context, address: Address) -> Address:
+    """Pass an address through a child's result and the state."""
+    assert address.model_fields_set == {"city"}
+    await ctx.state.put("home", await ctx.call(locate, {"city": address.city}))
+    await ctx.commit()
+    home: Address = await ctx.state.get("home", type=Address)
+    return home
+
+
+app.pipeline("relocate", locate, move)
 
 
 @app.task

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import NoReturn, Protocol
 
 from coordinator.features.blobs.reference import NAME_PREFIX, WORKSPACE_KEY
+from coordinator.fleet.tasks.unset_spacing import SPACED_COLON, without_spacing
 from worker_agent.common.protocol.requests import Changes, ReadState, Runtime
 from worker_agent.errors import Released, StaleRead
 from worker_agent.runtime.replay.entries.identity import digest
@@ -142,8 +143,16 @@ class Conflicts:
             if read.value_digest != digest(current):
                 problem = f"{describe_key(key)} has changed since step {read.step_name!r} read it"
                 await self.fail(StaleRead(f"{problem}; {ADVICE}"))
-        if own and not await is_same_value(self._runtime, current, own.text):
+        if own and not await self._is_current(own, current):
             await self.read_again(describe_key(key), own.repeat_from)
+
+    async def _is_current(self, own: OwnRead, current: str | None) -> bool:
+        if await is_same_value(self._runtime, current, own.text):
+            return True
+        if own.is_committed and own.text and SPACED_COLON in own.text:
+            # A replay has made this text anew, but 0.1.0 may have stored it.
+            return await is_same_value(self._runtime, current, without_spacing(own.text))
+        return False
 
     async def _merge_files(self, own: OwnRead, inner: list[InnerRead], current: str) -> None:
         assert self.files is not None

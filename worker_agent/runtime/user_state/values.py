@@ -11,6 +11,7 @@ from pydantic import PydanticUserError
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.logs import holds_log
 from coordinator.features.blobs.transfer import load_value
+from coordinator.fleet.tasks.unset_spacing import restore_unset
 from worker_agent.common.protocol.requests import ReadState, Runtime
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.changes import add_write
@@ -21,7 +22,7 @@ from worker_agent.runtime.values.payloads import decoder, encode, first_problem,
 def encode_value(key: str, value: Any) -> str:
     """Return a value as JSON. Raises InvalidRequest if it has no JSON form, or would come back as something else."""
     subject = f"the value of state key {key!r}"
-    text = encode(value, subject, is_typed=True)
+    text = encode(value, subject, is_typed=True, keeps_unset=True)
     is_stringified = text.startswith('"') and not isinstance(value, str)
     if is_stringified:
         kind = type(value).__name__
@@ -62,11 +63,13 @@ def _decode_as(hint: Any, text: str, key: str) -> Any:
     except (NameError, TypeError, PydanticUserError):
         raise InvalidRequest(f"cannot read state key {key!r} as {hint!r}; pass a type that pydantic knows") from None
     try:
-        return decode(text)
+        value = decode(text)
     except ValueError as error:
         raise InvalidRequest(
             f"state key {key!r} does not fit {hint!r} ({first_problem(error)}); read it without a type, or overwrite it"
         ) from None
+    restore_unset(value, text)
+    return value
 
 
 def put_value(replay: Replay, key: str, text: str) -> None:

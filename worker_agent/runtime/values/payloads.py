@@ -20,6 +20,7 @@ from coordinator.features.blobs.reference import VALUE_BYTES_MAX, check_value_si
 from coordinator.fleet.tasks.losses import report_losses
 from coordinator.fleet.tasks.payloads import arguments_to_json, is_pydantic_2_12, to_json, to_plain
 from coordinator.fleet.tasks.unset_fields import find_unset, is_model
+from coordinator.fleet.tasks.unset_spacing import restore_unset
 from worker_agent.runtime.values import shapes
 from worker_agent.runtime.values.ambiguity import CLASS_KINDS, check_renames, field_paths, find_ambiguity, nodes
 from worker_agent.runtime.values.sameness import is_equal, is_identical
@@ -31,18 +32,25 @@ _marking_classes = threading.Lock()
 
 
 def encode(
-    value: object, what: str, bytes_max: int = VALUE_BYTES_MAX, *, converts_keys: bool = False, is_typed: bool = False
+    value: object,
+    what: str,
+    bytes_max: int = VALUE_BYTES_MAX,
+    *,
+    converts_keys: bool = False,
+    is_typed: bool = False,
+    keeps_unset: bool = False,
 ) -> str:
     """Return a value as JSON; see `to_plain` for the rules.
 
     Args:
         is_typed: The reader may restore its types, and then takes it for the same value. See losses.py.
+        keeps_unset: Let `restore_unset` find the unset fields of its models.
 
     Raises:
         InvalidRequest: The value has no JSON form, or exceeds `bytes_max`. The message refers to it as `what`.
     """
     try:
-        text = to_json(value, converts_keys=converts_keys)
+        text = to_json(value, converts_keys=converts_keys, keeps_unset=keeps_unset)
         if is_typed:
             report_losses(value)
     except ValueError as error:
@@ -175,6 +183,8 @@ class ResultType(NamedTuple):
     is_annotated: bool = False
     keeps_types: bool = False
     """Whether a value comes back as it was. `decode` then also reads the text of shapes.py."""
+    is_json: bool = False
+    """Whether the result is JSON text already, and is stored unchanged."""
 
     @classmethod
     def of(cls, function: Callable[..., Any]) -> ResultType:
@@ -206,6 +216,10 @@ class ResultType(NamedTuple):
         Raises:
             InvalidRequest: It cannot be stored, or exceeds `bytes_max`. The message refers to it as `what`.
         """
+        if self.is_json:
+            text = str(value)
+            check_value_size(len(text.encode()), what, bytes_max)
+            return text, self.decode(text)
         if not self.keeps_types:
             text = encode(value, what, bytes_max)
             return text, self.decode(text)
@@ -268,6 +282,8 @@ def _decode_result(hint: Any, text: str) -> Any:
 
 ANY_TYPE = ResultType(partial(_decode_result, Any), keeps_types=True)
 """Keeps the types of a value that has no annotation."""
+JSON_TEXT = ResultType(str, is_json=True)
+"""Keeps JSON text as it is, with the spacing of its unset fields."""
 
 
 @lru_cache(1024)
@@ -293,12 +309,14 @@ def task_result_decoder(name: str, hint: Any) -> Callable[[str], Any]:
 
     def restore(text: str) -> Any:
         try:
-            return decode(text)
+            value = decode(text)
         except ValueError as error:
             raise InvalidRequest(
                 f"task {name!r} has succeeded, but its result does not fit the function's return type "
                 f"({first_problem(error)}); {advice}"
             ) from None
+        restore_unset(value, text)
+        return value
 
     return restore
 

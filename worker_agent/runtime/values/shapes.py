@@ -14,6 +14,7 @@ A value that JSON can hold is stored as just that. Any other is stored as `{"$mo
     ["annotated", unset fields]     a whole value, to be validated by its annotation; see unset_fields.py
 
 The first item of a list names its kind, so the tags of standard types and of families must differ.
+A model's own JSON has every field. So a value with a "model_json" also lists its unset fields, under a third key.
 
 For example, `{"total": Decimal("1.50")}` is `{"$models":{"total":"Decimal"},"value":{"total":"1.50"}}`.
 
@@ -32,7 +33,7 @@ from pydantic import BaseModel
 
 from coordinator.fleet.tasks.losses import report_losses
 from coordinator.fleet.tasks.payloads import from_numpy, to_json
-from coordinator.fleet.tasks.unset_fields import mark_unset
+from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS, find_unset, mark_unset
 from worker_agent.runtime.values import stored_classes
 from worker_agent.runtime.values.standard_types import BY_CLASS, BY_TAG, AttributeDict, StandardType
 from worker_agent.runtime.values.stored_classes import FAMILIES, ModelShape
@@ -77,8 +78,10 @@ class Packed:
         """Whether it has an object of another class than those of the standard library."""
         self.has_open_models = False
         """Whether it has a model that allows extra fields, as those of the providers' SDKs do."""
+        self._has_model_json = False
         try:
             self.plain, self.shape = self._pack(value)
+            self._unset = find_unset(value) if self._has_model_json else {}
         except RecursionError:
             raise Unstorable("contains itself, or is nested too deeply; use a flatter value") from None
 
@@ -92,7 +95,10 @@ class Packed:
 
     def text_with_shape(self) -> str:
         """Return the text that begins with `PREFIX`."""
-        return _encode({"$models": self.shape, "value": self.plain})
+        stored = {"$models": self.shape, "value": self.plain}
+        if self._unset:
+            stored[UNSET_FIELDS] = self._unset
+        return _encode(stored)
 
     def _pack(self, value: Any) -> tuple[Any, Shape]:
         kind = type(value)
@@ -145,6 +151,7 @@ class Packed:
             except ValueError:
                 raise error from None
             report_losses(model, of_hidden_values=True)
+            self._has_model_json = True
             return plain, [_MODEL_JSON, stored_classes.model_class_name(model)]
         return plain, [_MODEL, *ModelShape.of(model, field_shapes)]
 
@@ -210,9 +217,12 @@ def unpack(text: str, decoders: Decoders, hint: Any) -> Any:
             mark_unset(value, unset)
             return value
     try:
-        return _restore(stored["value"], stored["$models"], decoders)
+        value = _restore(stored["value"], stored["$models"], decoders)
     except (ArithmeticError, AttributeError, LookupError, TypeError) as error:
         raise ValueError(f"{type(error).__name__}: {error}") from None
+    if UNSET_FIELDS in stored:
+        mark_unset(value, stored[UNSET_FIELDS])
+    return value
 
 
 def _restore(plain: Any, shape: Shape, decoders: Decoders) -> Any:

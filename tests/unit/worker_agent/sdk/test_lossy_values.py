@@ -2,14 +2,26 @@
 
 import asyncio
 import json
+from collections import deque
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
-from typing import Any, Literal, Self
+from typing import Annotated, Any, Literal, Self
+from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import pytest
 from dateutil import tz  # type: ignore[import-untyped]
-from pydantic import BaseModel, Field, PrivateAttr, model_validator
+from pydantic import (
+    AliasChoices,
+    BaseModel,
+    Field,
+    PlainSerializer,
+    PlainValidator,
+    PrivateAttr,
+    RootModel,
+    model_validator,
+)
 
 from coordinator.client import InvalidArguments, InvalidRequest
 from coordinator.fleet.tasks import payloads
@@ -17,7 +29,7 @@ from coordinator.fleet.tasks.losses import refuses_losses
 from tests.unit.worker_agent.sdk.test_replay import crash_once, retried, run, serve
 from tests.unit.worker_agent.sdk.test_step_values import returning
 from worker_agent import App, Context, Step
-from worker_agent.runtime.values.payloads import ResultType
+from worker_agent.runtime.values.payloads import ResultType, task_result_decoder
 from worker_agent.testing import AppTester
 
 # Unset fields
@@ -119,6 +131,157 @@ def test_a_result_with_unset_fields_survives_the_renaming_of_its_class() -> None
     assert json.loads(text) == {"$models": ["annotated", {"street": True}], "value": {"city": "Oslo", "street": None}}
     place = ResultType.annotated(Place).decode(text)
     assert (type(place), given([place])) == (Place, [{"city": "Oslo"}])
+
+
+class Handle:
+    """Only the model that holds it knows its JSON form."""
+
+
+class WithHandle(BaseModel):
+    handle: Annotated[Handle, PlainValidator(lambda _: Handle()), PlainSerializer(lambda _: "handle")]
+    note: str = ""
+
+
+async def test_a_model_that_only_its_own_json_can_hold_keeps_its_unset_fields() -> None:
+    async def handler(ctx: Context) -> Any:
+        model = WithHandle(handle=Handle())
+        await ctx.cache.set("model", model)
+        return given([await ctx.cache.get("model"), await ctx.step(Step("load", inputs=[]), returning(model, Any))])
+
+    assert await run(serve(handler)) == [{"handle": "handle"}] * 2
+
+
+async def test_a_tasks_result_keeps_its_unset_fields() -> None:
+    """This holds for a caller, a parent and its replay. A call by name gets every field."""
+    app = App()
+    seen = []
+
+    @app.task
+    async def extract() -> list[Patch | Removal]:
+        return list[Any](PATCHES)
+
+    @app.task
+    async def parent(ctx: Context) -> Any:
+        seen.append(given(await ctx.call(extract)))
+        await ctx.sleep(3_600)
+        return await ctx.call("extract")
+
+    async with AppTester(app) as tester:
+        assert given(await tester.run(extract)) == GIVEN
+        assert await tester.run(parent) == [each.model_dump(by_alias=True) for each in PATCHES]
+    assert len(seen) > 1
+    assert seen == [GIVEN] * len(seen)
+
+
+async def test_a_pipelines_next_stage_gets_the_unset_fields() -> None:
+    app = App()
+
+    @app.task
+    async def extract() -> Any:
+        return PATCHES
+
+    @app.task
+    async def update(patches: list[Patch | Removal]) -> Any:
+        return given(patches)
+
+    app.pipeline("both", extract, update)
+    async with AppTester(app) as tester:
+        assert await tester.run("both") == GIVEN
+
+
+def test_a_caller_cannot_hide_a_value_by_spacing() -> None:
+    app = App()
+
+    @app.task
+    async def update(address: Address) -> None:
+        pass
+
+    arguments = app.handlers["update"].decode('{"address":{"city"  :"Oslo","street"  :null}}')
+    assert given([arguments["address"]]) == [{"city": "Oslo"}]
+
+
+@dataclass
+class Move:
+    to: Address
+
+
+class Stamped(BaseModel):
+    id: UUID = Field(default_factory=uuid4)
+    text: str = ""
+    data: bytes = b""
+
+
+class Holder(BaseModel):
+    patch: Patch = Field(default_factory=Patch, alias="thePatch")
+    by_number: dict[int, Address] = {}
+    queue: deque[Address] = deque()
+    move: Move | None = None
+    addresses: RootModel[list[Address]] | None = None
+
+
+@pytest.mark.parametrize(
+    "model",
+    [
+        *PATCHES,
+        Stamped(data=b"\xff"),
+        Stamped(text='  :"text"  :1 \\'),
+        Holder(thePatch=Patch(eMail=None)),
+        Holder(by_number={2: Address(city=None), 1: Address(street=None)}),
+        Holder(queue=deque([Address(city="Oslo")])),
+        Holder(move=Move(Address(city="Oslo"))),
+        Holder(addresses=RootModel[list[Address]]([Address(), Address(city="Oslo")])),
+    ],
+)
+async def test_state_keeps_the_unset_fields(model: BaseModel) -> None:
+    """This holds before and after the commit. Without a type, the value has every field."""
+
+    async def handler(ctx: Context) -> None:
+        await ctx.state.put("model", model)
+        before = await ctx.state.get("model", type=type(model))
+        await ctx.commit()
+        after = await ctx.state.get("model", type=type(model))
+        assert before == after == model
+        assert given([before, after]) == given([model, model])
+        assert await ctx.state.get("model") == payloads.to_plain(model)
+
+    await run(serve(handler))
+
+
+async def test_a_renamed_field_of_the_state_stays_unset() -> None:
+    class Place(BaseModel):
+        city: str | None = None
+        road: str | None = Field(default=None, validation_alias=AliasChoices("road", "street"))
+
+    async def handler(ctx: Context) -> Any:
+        await ctx.state.put("home", Address(city="Oslo"))
+        return given([await ctx.state.get("home", type=Place)])
+
+    assert await run(serve(handler)) == [{"city": "Oslo"}]
+
+
+async def test_a_model_that_0_1_0_has_put_is_no_conflict_for_the_replay(monkeypatch: pytest.MonkeyPatch) -> None:
+    app = App()
+
+    @app.task
+    async def move(ctx: Context) -> None:
+        await ctx.state.get("home")
+        await ctx.state.put("home", Address(city="Oslo"))
+        await ctx.step("notify", print, "moving")
+        await ctx.wait_for("moved")
+        await ctx.state.put("home", Address(city="Bergen"))
+
+    async with AppTester(app) as tester:
+        with monkeypatch.context() as old_version:
+            old_version.setattr(payloads, "space_unset", lambda _, plain, encode: encode(plain))
+            task_id = await tester.start(move, user="ann")
+        await tester.signal(task_id, "moved")
+        await tester.result(task_id)
+
+
+@pytest.mark.parametrize("colon", [":", ": ", " :", " : ", "  : "])
+def test_a_field_is_set_in_the_json_of_0_1_0_or_of_another_program(colon: str) -> None:
+    decode = task_result_decoder("extract", Address)
+    assert given([decode(f'{{"street"{colon}null}}')]) == [{"street": None}]
 
 
 # Values that would become strings

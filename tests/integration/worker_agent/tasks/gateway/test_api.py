@@ -25,9 +25,10 @@ from coordinator.common.tls.certificates import Role, ca_files, role_dns_name
 from coordinator.local.daemons import program
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, start_all
+from tests.support.apps.gateway import move
 from tests.support.files import read_files
 from tests.support.gateway import gateway_address
-from tests.support.waiting import eventually
+from tests.support.waiting import WAIT_S, eventually
 from tools.dev.environment import ROOT
 
 pytestmark = pytest.mark.behaviour
@@ -81,6 +82,21 @@ async def test_a_repeated_submission_is_one_task(http: Http) -> None:
     assert await call(http, "POST /v1/tasks/chat?user=zoë", 202, **options) == {**first, "is_duplicate": True}
     task = await call(http, f"GET /v1/tasks/{first['id']}?wait_s=30")
     assert (task["state"], task["result"], task["user"], task["priority"]) == ("succeeded", 1, "zoë", "P1")
+
+
+@pytest.mark.parametrize("city", ["Oslo", "Oslo" * 300_000], ids=["small", "blob"])
+async def test_only_a_typed_reader_sees_which_fields_are_unset(http: Http, cluster: LocalCluster, city: str) -> None:
+    """A model passes a pipeline's stage, a child's result and the state. Every other reader gets all its fields."""
+    user = uuid4().hex
+    whole = {"city": city, "street": None}
+    body = io.BytesIO(json.dumps({"city": city}).encode())
+    task_id = (await call(http, f"POST /v1/tasks/relocate?user={user}", 202, data=body))["id"]
+    assert (await call(http, f"GET /v1/tasks/{task_id}?wait_s=30"))["result"] == whole
+
+    tasks = cluster.client().tasks
+    assert tasks.handle(task_id).result(WAIT_S) == whole
+    assert tasks.handle(task_id, move).result(WAIT_S).model_dump(exclude_unset=True) == {"city": city}
+    assert json.loads(clusterctl(cluster, f"state get {user} home --raw")) == whole
 
 
 async def test_a_user_signals_only_their_own_task(http: Http) -> None:
