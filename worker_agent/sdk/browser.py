@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, TypeVar, get_args
 
 from coordinator.common.config.sdk import ResourceType
@@ -17,6 +18,9 @@ if TYPE_CHECKING:
     from worker_agent.runtime.browser.tabs import Tab
 
 T = TypeVar("T")
+
+_pages_held = ContextVar("pages_held", default=0)
+"""The number of `page` blocks around the current code."""
 
 
 def user_owner(user: str) -> str:
@@ -64,14 +68,20 @@ class Browser:
 
     @asynccontextmanager
     async def _page(self, block: Collection[ResourceType]) -> AsyncIterator[Page]:
+        depth = _pages_held.get()
         with self._hold():  # A replay could not restore the page.
-            async with self._pool.page(self._owner, block, self._charge) as page:
-                yield page
+            async with self._pool.page(self._owner, block, self._charge, depth=depth) as page:
+                _pages_held.set(depth + 1)
+                try:
+                    yield page
+                finally:
+                    _pages_held.set(depth)  # `reset` would fail if another asyncio task closes the page.
 
     @asynccontextmanager
     async def _tab(self, name: str, revision: str) -> AsyncIterator[Tab]:
         """Borrow an agent's tab, inside a step. See `Tabs.take`."""
-        async with self._pool.tab(self._owner, name=name, revision=revision, charge=self._charge) as tab:
+        depth = _pages_held.get()
+        async with self._pool.tab(self._owner, name=name, revision=revision, charge=self._charge, depth=depth) as tab:
             yield tab
 
 

@@ -65,7 +65,8 @@ class BrowserSettings:
     browsers: Annotated[int, Range(1, 64)] = 1
     """Browsers to keep running."""
     tabs_max: Annotated[int, Range(1, 1000)] = 8
-    """Pages open at once in each browser. Further callers wait."""
+    """Pages open at once in each browser. Further callers wait. Pages that are opened inside another page's block are
+    counted separately, with the same limit."""
     headless: bool = True
     """Run without windows. False is for debugging, and needs a display and a full Chrome or Chromium."""
     sandbox: bool = True

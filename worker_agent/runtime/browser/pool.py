@@ -2,6 +2,9 @@
 
 The pool has a fixed number of slots, each with one current browser. A browser that dies, hangs or reaches its page
 limit is *retired*: its slot launches one replacement, and it closes in the background once its pages are returned.
+
+A page's *depth* is the number of pages that its caller already holds. Each depth has its own `tabs_max`, so a caller
+never waits for a page of the depth that it holds. With one limit for all, tasks that open a second page would deadlock.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import contextlib
 import contextvars
 import logging
 import zlib
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -53,7 +57,8 @@ class BrowserPool:
     def __init__(self, settings: SdkSettings) -> None:
         self.settings = settings.browser
         self._network = Network("browser", EgressPolicy(self.settings.allowed_hosts, self.settings.blocked_hosts))
-        self._tabs = [asyncio.Semaphore(self.settings.tabs_max) for _ in range(self.settings.browsers)]
+        self._tabs = defaultdict[tuple[int, int], asyncio.Semaphore](lambda: asyncio.Semaphore(self.settings.tabs_max))
+        """The free tabs, by slot and depth."""
         self._current: dict[int, _PooledBrowser] = {}
         self._running: set[_PooledBrowser] = set()
         self._tasks = BackgroundTasks()
@@ -85,33 +90,39 @@ class BrowserPool:
 
     @contextlib.asynccontextmanager
     async def page(
-        self, owner: str, block: Collection[str] = (), charge: Callable[[int], Awaitable[None]] | None = None
+        self,
+        owner: str,
+        block: Collection[str] = (),
+        charge: Callable[[int], Awaitable[None]] | None = None,
+        *,
+        depth: int = 0,
     ) -> AsyncIterator[Page]:
         """Wait for a free tab and open a page in the owner's context, without the resource types in `block`.
 
         See `Proxy.charging` for `charge`.
         """
-        async with self._borrow(owner, lambda sessions: sessions.page(owner, block)) as guarded:
+        async with self._borrow(owner, lambda sessions: sessions.page(owner, block), depth=depth) as guarded:
             with guarded.proxy.charging(charge):
                 yield guarded.page
             guarded.check()
 
     @contextlib.asynccontextmanager
     async def tab(
-        self, owner: str, *, name: str, revision: str, charge: Callable[[int], Awaitable[None]]
+        self, owner: str, *, name: str, revision: str, charge: Callable[[int], Awaitable[None]], depth: int
     ) -> AsyncIterator[Tab]:
         """Wait like `page`, and lend an agent's tab. See `Tabs.take`."""
-        async with self._borrow(owner, lambda sessions: sessions.tab(owner, name, revision)) as tab:
+        async with self._borrow(owner, lambda sessions: sessions.tab(owner, name, revision), depth=depth) as tab:
             with tab.proxy.charging(charge):
                 yield tab
 
     @contextlib.asynccontextmanager
-    async def _borrow(self, owner: str, lender: _Lender[T]) -> AsyncIterator[T]:
+    async def _borrow(self, owner: str, lender: _Lender[T], *, depth: int) -> AsyncIterator[T]:
         slot = zlib.crc32(owner.encode()) % self.settings.browsers
+        free_tabs = self._tabs[slot, depth]
         for attempts_left in reversed(range(OPEN_ATTEMPTS_MAX)):
-            await self._tabs[slot].acquire()
+            await free_tabs.acquire()
             if self._is_closed:
-                self._tabs[slot].release()
+                free_tabs.release()
                 raise CoordinatorError("cannot open a page: the browser pool is closed")
             browser = self._browser(slot)
             browser.pages_open += 1
@@ -120,7 +131,7 @@ class BrowserPool:
                 self._retire(browser)
             opened: asyncio.Future[T | Exception] = asyncio.get_running_loop().create_future()
             returned = asyncio.Event()
-            self._spawn(self._lend(browser, lender, opened=opened, returned=returned))
+            self._spawn(self._lend(browser, lender, free_tabs=free_tabs, opened=opened, returned=returned))
             try:
                 result = await shield(opened)
                 if not isinstance(result, Exception):
@@ -136,6 +147,7 @@ class BrowserPool:
         browser: _PooledBrowser,
         lender: _Lender[T],
         *,
+        free_tabs: asyncio.Semaphore,
         opened: asyncio.Future[T | Exception],
         returned: asyncio.Event,
     ) -> None:
@@ -162,7 +174,7 @@ class BrowserPool:
         browser.pages_open -= 1
         if self._current.get(browser.slot) is not browser:
             self._retire(browser)
-        self._tabs[browser.slot].release()
+        free_tabs.release()
 
     def _browser(self, slot: int) -> _PooledBrowser:
         """Return a slot's current browser, which may still be launching."""

@@ -22,7 +22,7 @@ from tests.support.app_cluster import app_cluster
 from tests.support.faults.freezing import freeze
 from tests.support.raft.cluster import until
 from tests.support.waiting import WAIT_S
-from worker_agent import App, BlockingContext
+from worker_agent import App, BlockingContext, Context
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.browser.pool import BrowserPool
 from worker_agent.testing import AppTester
@@ -131,6 +131,31 @@ async def test_isolation_caching_and_blocking(settings: BrowserSettings, site: S
         assert site.requests["/image"] == 2
         await tester._runner.forget("ann")
         assert await tester.run("visit", user="ann") == ["", 0]
+
+
+async def test_tasks_that_hold_every_page_can_open_another(settings: BrowserSettings) -> None:
+    """A scraper keeps its list open while it visits the entries. Those visits are limited too."""
+    app = App()
+    all_pages_held = asyncio.Barrier(2)
+    entries: set[Page] = set()
+
+    @app.task
+    async def scrape(ctx: Context) -> int:
+        async def visit() -> int:
+            async with ctx.browser.page() as entry:
+                entries.add(entry)
+                await entry.evaluate("1")
+                entries_open = len(entries)
+                entries.remove(entry)
+                return entries_open
+
+        async with ctx.browser.page():
+            await all_pages_held.wait()
+            return max(await asyncio.gather(visit(), visit(), visit()))
+
+    async with AppTester(app, ClusterConfig(browser=replace(settings, tabs_max=2))) as tester:
+        scrapes = asyncio.gather(tester.run(scrape, user="ann"), tester.run(scrape, user="bob"))
+        assert max(await asyncio.wait_for(scrapes, WAIT_S)) <= 2
 
 
 @pytest.mark.parametrize("victim", ["browser", "driver"])
