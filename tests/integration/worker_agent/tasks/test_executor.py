@@ -360,3 +360,20 @@ def test_a_failed_startup_hook_is_retried_and_a_killed_worker_leaves_no_process(
         processes = [psutil.Process(each) for each in first_output(tasks.submit("block"))]
         cluster.kill("w1")
         wait_gone(*processes)
+
+
+@pytest.mark.full
+def test_a_process_that_does_not_exit_is_not_said_to_have_died(tmp_path: Path) -> None:
+    """The worker itself ends it, because Python waits for the app's thread."""
+    (tmp_path / "lingering.py").write_text(
+        "import threading\n"
+        "from tests.support.apps.sdk import app\n"
+        "@app.on_startup\n"
+        "def start_thread():\n"
+        "    threading.Thread(target=threading.Event().wait, daemon=False).start()\n"
+    )
+    with app_cluster(tmp_path, "lingering:app", workers=1) as cluster:
+        assert not cluster.stop()
+        log = cluster.process("w1").log.read_text()
+    assert "the handler process died" not in log
+    assert "it did not exit within 3 s" in log
