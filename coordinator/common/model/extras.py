@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import socket
 import sys
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
@@ -77,9 +78,10 @@ def install_advice(extra: str) -> str:
     """Say how to add an extra to this installation.
 
     The command names this Python. The user's `pip` may belong to an environment without the package, where it would
-    fetch whatever an index has under our name.
+    fetch whatever an index has under our name. The machine is named because a task's error is read on another one.
     """
-    return _pip_advice(f"'fleet-coordinator[{extra}]'")
+    advice = _pip_advice(f"'fleet-coordinator[{extra}]'")
+    return f"on {socket.gethostname()}, {advice}"
 
 
 def _pip_advice(arguments: str) -> str:

@@ -141,6 +141,6 @@ def _make_broker(source: SourceSettings) -> Broker:
         import_module("worker_agent.tasks.sources.consumer")
         module = import_module(f"worker_agent.tasks.sources.{kind}")
     except ImportError as error:
-        raise BackendUnavailable(f"{error}; {install_advice(kind)} on every worker") from None
+        raise BackendUnavailable(f"{error}; {install_advice(kind)}, and likewise on every other worker") from None
     broker: Broker = module.Client(source.url, source.queue or source.name)
     return broker

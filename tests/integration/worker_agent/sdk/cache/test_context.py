@@ -1,6 +1,7 @@
 """ctx.cache in handlers, with AppTester and on real workers."""
 
 import math
+import socket
 import sys
 import time
 from dataclasses import replace
@@ -90,11 +91,12 @@ async def test_a_skipped_loader_does_not_shift_steps() -> None:
 
 
 async def test_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The error gives the install command."""
+    """The error gives the install command, and the machine that needs it."""
     monkeypatch.setitem(sys.modules, "psycopg", None)
     async with AppTester(app, ClusterConfig(cache=CacheSettings(postgres_url="postgresql://host"))) as tester:
-        with pytest.raises(ConfigError, match=r"install 'fleet-coordinator\[postgres\]'"):
+        with pytest.raises(ConfigError, match=r"install 'fleet-coordinator\[postgres\]'") as raised:
             await tester.run(*call("get", "key"))
+    assert f"on {socket.gethostname()}, run" in str(raised.value)
 
 
 @pytest.mark.smoke("the cache")
