@@ -409,7 +409,9 @@ class WorkerSession:
             self._end(
                 1,
                 f"this worker's data belongs to cluster {self._cluster_id}, master {self._address} to cluster "
-                f"{welcome.cluster_id}; use its own masters, an empty data directory, or --accept-cluster if restored",
+                f"{welcome.cluster_id}; if the masters have lost their data, keep this worker's, run `clusterctl "
+                "restore masters`, and then pass --accept-cluster; otherwise use its own masters or an empty data "
+                "directory",
             )
             return
         self._cluster_id = welcome.cluster_id or self._cluster_id
