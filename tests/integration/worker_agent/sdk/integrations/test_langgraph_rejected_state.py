@@ -87,6 +87,21 @@ async def test_only_the_rejected_field_is_undone(messages: list[str], is_last_no
         assert (await say(tester, "hi", serial=serial))[0] == amount
 
 
+@pytest.mark.parametrize("serial", ["thread", True])
+async def test_a_rejected_element_leaves_those_of_earlier_turns(serial: Any) -> None:
+    def pay_or_spoil(state: Any) -> Any:
+        return {"payments": [None if state.messages[-1].text == "spoil" else 1]}
+
+    async with serve(lambda: build(pay_or_spoil, lambda _: None, state=Order), serial=serial) as tester:
+        await say(tester, "one", serial=serial)
+        await say(tester, "two", serial=serial)
+        with pytest.raises((TaskFailed, ValueError)):
+            await say(tester, "spoil", serial=serial)
+        _amount, payments, messages = await say(tester, "three", serial=serial)
+    assert payments == 3
+    assert messages == ["one", "two", "spoil", "three"]
+
+
 @pytest.mark.parametrize("messages", [["five"], ["five", "hi"]])
 async def test_a_stricter_model_does_not_erase_what_was_valid(messages: list[str]) -> None:
     schema = Order
