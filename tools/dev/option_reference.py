@@ -94,7 +94,8 @@ message or a measurement gives you a reason.
 
 ## Rules for all options
 
-All daemons use the same file; only `[worker]`, `[workers]` and `[logging]` may differ between machines. The file is
+All daemons use the same file. Only what concerns one machine may differ, such as its directories, `[worker]`,
+`[workers]`, `[logging]` and `[backup]`. `clusterctl status` warns if the masters differ in a shared option. The file is
 read at startup. After a change, restart the masters one at a time, then the workers.
 
 An environment variable `CLUSTER__SECTION__KEY` overrides the file, for example `CLUSTER__LOGGING__LEVEL=debug` or

@@ -226,7 +226,7 @@ class MoveSettings:
 class StateSettings:
     """User state and its replication.
 
-    Failover takes about 3 s. If process pauses stay below 0.3 s, you can halve that: set
+    Failover takes about 2 s. If process pauses stay below 0.3 s, you can shorten it: set
     session.heartbeat_s = 0.2, session.suspect_s = 0.6, state.replica_lease_s = 0.5 and state.lag_timeout_s = 0.5.
     """
 
