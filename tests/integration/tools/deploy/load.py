@@ -20,12 +20,17 @@ from itertools import count
 from coordinator.client import ClusterClient, connect
 
 PAUSE_S = 0.05
+TIMEOUT_S = 10.0
+"""The client's default."""
 
 
 @contextmanager
-def running_load(prefix: Sequence[str]) -> Iterator[Callable[[], int]]:
-    """Run the load under a command prefix. Yield a function that awaits progress and returns the round count."""
-    command = [*prefix, sys.executable, "-P", __file__]
+def running_load(prefix: Sequence[str], *, timeout_s: float = TIMEOUT_S) -> Iterator[Callable[[], int]]:
+    """Run the load under a command prefix. Yield a function that awaits progress and returns the round count.
+
+    `timeout_s` is the time limit of each request.
+    """
+    command = [*prefix, sys.executable, "-P", __file__, str(timeout_s)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
 
         def wait_for_progress() -> int:
@@ -89,7 +94,7 @@ def main() -> None:
             traceback.print_exc()
             os._exit(1)
 
-    with connect() as client:
+    with connect(timeout_s=float(sys.argv[1])) as client:
         threads = [threading.Thread(target=run, args=[index]) for index in range(len(kinds))]
         for thread in threads:
             thread.start()

@@ -23,6 +23,7 @@ from tests.integration.tools.deploy.test_machines import Site
 from tests.integration.tools.deploy.test_one_machine import CONFIG, Account
 from tests.support.releases import extract_previous_release, has_previous_release
 from tests.support.samples import block, blocks
+from tests.support.waiting import WAIT_S
 from tools.dev.environment import ROOT
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3 * INSTALL_S)]
@@ -30,6 +31,7 @@ pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3 * INSTALL_S)]
 APP = Path(__file__).with_name("upgraded_app.py").read_text()
 OLD = "/srv/old"
 """The previous release's checkout on a host."""
+SERVE_CONFIG = "/home/ann/.local/state/coordinator/serve/cluster.toml"
 USE_CONSUL = "printf '\\n[discovery]\\nbackend = \"consul\"\\n'"
 # A run that is stopped cannot be repeated, so it would be lost.
 JOBS = '{jobs: [{id: report, schedule: "@every 25s", command: [sleep, "20"], retry: never}]}'
@@ -141,7 +143,7 @@ def test_three_machines_serve_throughout_their_upgrade(network: Network, consul_
 
 
 def test_serve_keeps_its_work_through_its_upgrade(network: Network, consul_binary: Path) -> None:
-    """An ordinary account has the service. Its only machine cannot answer while it restarts."""
+    """An ordinary account has the service. Its only machine restarts, so requests need a longer time limit."""
     account = Account(network, "server", "ann", "libpam-systemd polkitd")
     host = account.host
     host.allow_sandboxes()
@@ -164,7 +166,9 @@ def test_serve_keeps_its_work_through_its_upgrade(network: Network, consul_binar
     work = Work(run)
 
     active = "new"
-    work.wait_for_cron_run()
-    run(block("operate/cron.md", "Let long runs finish"))
-    run(block("deploy/serve.md", "Upgrade Fleet Coordinator"))
-    work.check(daemon_count=2)
+    old_client = [*host.prefix, "env", f"PYTHONPATH={OLD}", f"CLUSTER_CONFIG={SERVE_CONFIG}"]
+    with running_load(old_client, timeout_s=WAIT_S):
+        work.wait_for_cron_run()
+        run(block("operate/cron.md", "Let long runs finish"))
+        run(block("deploy/serve.md", "Upgrade Fleet Coordinator"))
+        work.check(daemon_count=2)
