@@ -21,7 +21,7 @@ from tests.support.frozen.cluster import FROZEN, PHOTO, WRITTEN_AT, extract_data
 from tests.support.servers.scripted_model import ScriptedModel, scripted_model
 from tests.support.waiting import WAIT_S, wait_until
 
-RELEASES = ["0.1.0"]
+RELEASES = ["0.1.0", "0.2.0"]
 
 
 @pytest.fixture
@@ -72,8 +72,8 @@ def check_work_continues(client: ClusterClient, model: ScriptedModel, release: s
     wait_until(lambda: client.status().cluster_version == supported_version(), "the cluster version is current")
 
 
-@pytest.mark.parametrize("release", RELEASES[-1:])
-def test_the_last_data_directory_continues(cluster: Cluster, model: ScriptedModel, release: str) -> None:
+@pytest.mark.parametrize("release", RELEASES[-2:])
+def test_the_last_two_data_directories_continue(cluster: Cluster, model: ScriptedModel, release: str) -> None:
     """Tasks, threads and schedules go on, and no step or model call is repeated."""
     extract_data(FROZEN / release, cluster.directory)
     start_all(cluster)
