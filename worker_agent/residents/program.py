@@ -281,6 +281,8 @@ class Program:
         if configure := self._resident.hooks.get("configure"):
             added = await configure(ResidentSetup(self._ctx, workspace, model or proxy, self._version)) or {}
             environment |= {name: str(value) for name, value in added.items() if value is not None}
+        if self._version:
+            _log.info("starting version %s", self._version)
         return await self._files.programs.start(self._with_version(self._resident.command), environment, ".")
 
     async def _serve(self) -> int:
@@ -430,6 +432,7 @@ class Program:
             if isinstance(error, self._httpx.TransportError):  # It must not be taken for a provider's outage.
                 raise ResidentError(
                     f"the connection to resident {self._resident.name} broke ({error!r}); "
+                    f"{self._describe()} may have crashed or exceeded its memory_mb; "
                     f"see the log of task {self._ctx.task_id}"
                 ) from None
             raise
