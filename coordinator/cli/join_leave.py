@@ -35,6 +35,7 @@ from coordinator.common.runtime.processes import is_alive
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.constraints import require_value
 from coordinator.common.tls.credentials import PLAINTEXT, daemon_credentials
+from coordinator.core.placement.shares import band_around
 from coordinator.local.app import inspect_app
 from coordinator.local.consul_agent import consul_get, consul_put
 from coordinator.local.daemons import last_line
@@ -92,6 +93,7 @@ def join(
     """Start a worker on this machine, and wait until it has its share.
 
     Writes the worker's configuration, issues its certificate and starts it in the background. Safe to repeat.
+    Soon after another join, it can take a minute longer, because shards rest for `placement.move_cooldown_s`.
     With --join and a token from `clusterctl nodes tokens create`, this machine needs no configuration or keys.
     The token then fixes the role, pools, zone and weight.
 
@@ -341,10 +343,7 @@ def _wait_for_share(session: Session, worker: LocalWorker, process: psutil.Proce
             return f"cancelled the drain of {node}"
         if view.node.is_stateless:
             return None
-        plan = client.shards.plan_rebalance()
-        moving = sum(move.target == node for move in client.moves.list().moves)
-        planned = 0 if plan.paused else sum(move.target == node for move in plan.moves)
-        return f"{node} has {view.replicas} shards, {moving} moving, {planned} planned" if moving or planned else None
+        return _describe_missing_share(client, view)
 
     elapsed = _wait(pending, timeout_s)
     [view] = client.nodes.list(node_id=node).nodes
@@ -354,10 +353,30 @@ def _wait_for_share(session: Session, worker: LocalWorker, process: psutil.Proce
     load = f"{view.replicas} shards, {view.primaries} as primary ({percent(view.key_share)} of the keys)"
     session.show(view, lambda: f"{node} joined in {elapsed}: {load}, {view.jobs} jobs")
     plan = client.shards.plan_rebalance()
+    for refusal in plan.refusals:
+        session.say(f"not possible: {refusal}")
     if plan.deferred:
         session.say(f"rebalancing continues later ({'; '.join(plan.deferred)}); see `clusterctl rebalance wait`")
     if plan.paused:
         session.say("rebalancing is paused; run `clusterctl rebalance resume` to move shards to it")
+
+
+def _describe_missing_share(client: ClusterClient, view: records.NodeView) -> str | None:
+    """Describe the shards that a new worker has yet to get. Return None if waiting would bring it no more."""
+    node = view.node.id
+    plan = client.shards.plan_rebalance()
+    moving = sum(move.target == node for move in client.moves.list().moves)
+    planned = 0 if plan.paused else sum(move.target == node for move in plan.moves)
+    if moving or planned:
+        return f"{node} has {view.replicas} shards, {moving} moving, {planned} planned"
+    share = band_around(next((load.fair_share for load in plan.loads if load.node_id == node), 0.0))
+    if plan.paused or view.replicas >= share.low:
+        return None
+    # No move is planned for a shard that is moving, or that has just moved, as after the previous worker's join.
+    if plan.deferred or plan.running_moves:
+        reason = "; ".join(plan.deferred) or "other moves must finish first"
+        return f"{node} has {view.replicas} of its {share.goal} shards; waiting ({reason})"
+    return None
 
 
 def wait_drained(client: ClusterClient, node: str, timeout_s: float, force: bool) -> str:

@@ -92,6 +92,34 @@ def begin_run(cluster: LocalCluster, worker_id: str, until: Path) -> str:
     return owned[0]
 
 
+def test_a_join_waits_for_shards_that_have_just_moved(tmp_path: Path, worker: LocalWorker) -> None:
+    """While a cooldown keeps every shard from the new worker, the command says so, and does not report success."""
+
+    def with_long_cooldown(config: ClusterConfig) -> ClusterConfig:
+        placement = dataclasses.replace(config.placement, shards=4, replicas=1, move_cooldown_s=3600.0)
+        return dataclasses.replace(config, placement=placement)
+
+    with Cluster(tmp_path / "cluster", masters=1, workers=1, change=with_long_cooldown) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        client = cluster.client()
+        cluster.add_worker("w2")
+        wait_until(lambda: state_of(cluster, "w2") == "active", "w2 has joined")
+        client.nodes.drain("w1")
+        wait_until(lambda: all(each.in_sync == ["w2"] for each in client.shards.list().shards), "every shard has moved")
+
+        command = [str(program("clusterctl")), *clusterctl_arguments("node-join", arguments(cluster, worker))]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as joining:
+            assert joining.stdout is not None
+            said = next((line for line in joining.stdout if "w9 joined" in line or "shards moved less" in line), "")
+            joining.terminate()
+        assert said.startswith("w9 has 0 of its 2 shards; waiting")
+
+        impatient = tool("node-join", *arguments(cluster, worker), "--timeout", "0")
+        assert impatient.returncode == 1
+        assert "4 shards moved less than 3600 s ago" in impatient.stderr
+
+
 @pytest.mark.smoke("joining and leaving")
 def test_join_and_leave(cluster: LocalCluster, worker: LocalWorker) -> None:
     """A worker joins, gets its share of replicas, and leaves. Repeated commands and dry runs change nothing.
