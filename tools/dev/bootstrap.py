@@ -44,6 +44,7 @@ MODULES = {
     "bench": "tools.benchmarks.main",
     "release": "tools.dev.release",
     "docs": "tools.docs.site.main",
+    "ruff": "ruff",  # For .pre-commit-config.yaml.
 }
 """The tools that run in the development environment."""
 TOOLS = ("quickstart", "node-join", "node-leave", "install", "install-consul", "lock", *MODULES)
