@@ -100,7 +100,7 @@ def dev(
     7401 (HTTP) and 7501 (gateway). A cluster in another --dir gets free ports instead, so that it can run beside this
     one. The dashboard uses port 7100, or another if that is taken.
 
-    With --full and without --app, it has fifteen example cron jobs, which do nothing.
+    With --full, shards move without a cooldown. Without --app, it then has fifteen example cron jobs, which do nothing.
 
     \b
     Examples:

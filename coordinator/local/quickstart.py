@@ -69,7 +69,8 @@ def default_config(*, is_full: bool, has_standard_ports: bool) -> ClusterConfig:
         masters = make_config(masters=3, workers=0).masters
     config = ClusterConfig(name="quickstart", masters=masters, backup=BackupSettings(warn_if_missing=False))
     if is_full:
-        return config
+        # People add and remove workers here to watch shards move, and have no traffic that a cooldown would protect.
+        return replace(config, placement=PlacementSettings(move_cooldown_s=0.0))
     return replace(config, masters=masters[:1], placement=PlacementSettings(replicas_follow_workers=True))
 
 

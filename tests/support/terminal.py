@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import select
+import shutil
 import signal
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
+import pytest
 
 from tests.support.waiting import WAIT_S, wait_until
 
@@ -33,6 +35,17 @@ class Terminal:
     def local(cls, directory: Path, **variables: str | Path) -> Terminal:
         """Return a terminal on this machine, with additional variables."""
         return cls(["env", "-C", str(directory), *(f"{name}={value}" for name, value in variables.items())])
+
+    @classmethod
+    def isolated(cls) -> Terminal:
+        """Return a terminal without a network, or skip the test. A script must begin with `ip link set lo up`.
+
+        The fixed ports are free in its namespaces, and every process in them ends with the script.
+        """
+        unshare = ["unshare", "--map-root-user", "--net", "--mount-proc", "--pid", "--kill-child"]
+        if not (shutil.which("ip") and shutil.which("unshare")) or subprocess.call([*unshare, "true"]):
+            pytest.skip("needs iproute2 and user namespaces")
+        return cls(unshare)
 
     def run(self, script: str) -> str:
         """Run a script that must succeed, and return its standard output."""

@@ -47,7 +47,7 @@ MODULES = {
     "ruff": "ruff",  # For .pre-commit-config.yaml.
 }
 """The tools that run in the development environment."""
-TOOLS = ("quickstart", "node-join", "node-leave", "install", "install-consul", "lock", *MODULES)
+TOOLS = ("quickstart", "clusterctl", "node-join", "node-leave", "install", "install-consul", "lock", *MODULES)
 NODE_HELP = {
     "node-join": """\
 usage: tools/node-join --id ID [--dir DIRECTORY] [--config FILE] [--timeout SECONDS] [--dry-run]
@@ -67,7 +67,9 @@ For all options, see `clusterctl nodes leave --help`.""",
 
 
 def clusterctl_arguments(tool: str, arguments: list[str]) -> list[str]:
-    """Translate the arguments of quickstart, node-join or node-leave into those of clusterctl."""
+    """Translate the arguments of a launcher into those of clusterctl."""
+    if tool == "clusterctl":
+        return arguments
     if tool == "quickstart":
         if arguments[:1] == ["check"]:
             return ["dev", "check", "--keys", str(ROOT / "tools" / "data" / "words.txt.gz"), *arguments[1:]]
@@ -129,7 +131,8 @@ def find_clusterctl(tool: str) -> Path:
 
     The user's installation has the version of their cluster and the libraries of their app, and needs no network.
     """
-    if active := find_active_clusterctl():
+    # An installation of the coordinator alone can use the quickstart's cluster, but cannot start it.
+    if active := find_active_clusterctl(extra="server" if tool == "quickstart" else ""):
         print(f"using {active}", file=sys.stderr)
         return active
     directory = cache_directory() / "environments"

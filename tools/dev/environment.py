@@ -86,8 +86,8 @@ def find_runtime_environment(root: Path, directory: Path) -> Path | None:
     return None
 
 
-def find_active_clusterctl() -> Path | None:
-    """Return the `clusterctl` of the Python that the user has activated or named, if that has the package.
+def find_active_clusterctl(extra: str = "") -> Path | None:
+    """Return the `clusterctl` of the Python that the user has activated or named, if that has the package and `extra`.
 
     A search of the PATH could find Kubernetes' program of the same name.
     """
@@ -96,6 +96,8 @@ def find_active_clusterctl() -> Path | None:
     if not os.environ.get("PYTHON"):
         pythons.insert(0, "python3")
     script = "from coordinator.local.daemons import program; print(program('clusterctl'))"
+    if extra:
+        script += f"; from coordinator.common.model.extras import check_extra; check_extra({extra!r}, 'this tool')"
     for python in pythons:
         with contextlib.suppress(OSError, InstallError):
             # Without -P, a checkout in the current directory would pass for an installation.

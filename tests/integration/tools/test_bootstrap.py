@@ -232,7 +232,7 @@ def test_install_keeps_to_the_active_environment(tmp_path: Path) -> None:
     assert choose_python(tmp_path, {"python3": "pass", "python3.14": "pass"}, "install") == "python3"
 
 
-@pytest.mark.parametrize("tool", ["quickstart", "node-join", "node-leave"])
+@pytest.mark.parametrize("tool", ["quickstart", "clusterctl", "node-join", "node-leave"])
 def test_a_launcher_uses_the_active_installation(tmp_path: Path, tool: str) -> None:
     """It installs nothing, although the newest Python on the PATH is another one, which lacks the package."""
     bare_environment(ROOT, tmp_path / "other", develop=False)

@@ -2,23 +2,18 @@
 
 import os
 import re
-import shutil
-import subprocess
 import sys
 from importlib.metadata import distributions
 from pathlib import Path
 
 import pytest
 
-from coordinator.common.config.loader import parse
 from tests.support.samples import block, blocks
 from tests.support.servers.programs import GRPCURL, require_program
 from tests.support.terminal import Terminal, search_path
 from tests.support.waiting import WAIT_S
 from tools.dev.environment import ROOT, source_copy
 
-UNSHARE = ["unshare", "--map-root-user", "--net", "--mount-proc", "--pid", "--kill-child"]
-"""The fixed ports are free in these namespaces, and every process in them ends with the shell."""
 OTHER_LAYERS_LIBRARIES = {
     *("ag-ui-protocol", "apprise", "beautifulsoup4", "genai-prices", "jinja2", "jsonschema_rs", "markdownify"),
     *("mcp-types", "numpy", "pathspec", "plotly", "watchfiles"),
@@ -31,10 +26,9 @@ OTHER_LAYERS_LIBRARIES = {
 def test_a_cluster_is_built_by_hand(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker joins through Consul and leaves again, and no write is lost while the shards move.
 
-    The README's commands run on the same cluster. The namespace has no network, so no script can install anything.
+    The namespace has no network, so no script can install anything.
     """
-    if not (shutil.which("ip") and shutil.which("unshare")) or subprocess.call([*UNSHARE, "true"]):
-        pytest.skip("needs iproute2 and user namespaces")
+    terminal = Terminal.isolated()
     for name in [name for name in os.environ if name.startswith(("CLUSTER_", "CONSUL_"))]:
         monkeypatch.delenv(name)
     monkeypatch.delenv("PYTHON", raising=False)  # The scripts would prefer it to the active environment.
@@ -53,7 +47,6 @@ def test_a_cluster_is_built_by_hand(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     writer, join = blocks("deploy/by-hand.md", "5. Join a worker, and watch shards move")
     Path("cluster.toml").write_text(block("deploy/by-hand.md", "1. Describe the cluster"))
     Path("writer.py").write_text(writer)
-    _, *readme_scripts = blocks("README.md", "Use the cluster")
     steps = [
         "exec 2>&1; ip link set lo up",
         ". .venv/bin/activate",
@@ -67,10 +60,9 @@ def test_a_cluster_is_built_by_hand(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         "curl --silent --noproxy '*' http://127.0.0.1:8500/v1/catalog/service/worker-agent > joined.json",
         block("deploy/by-hand.md", "6. Call the gRPC API"),
         block("deploy/by-hand.md", "7. Let the worker leave"),
-        *readme_scripts,
         block("deploy/by-hand.md", "8. Stop"),
     ]
-    output = Terminal(UNSHARE).run("\n".join(steps).replace("/path/to/checkout", str(ROOT)))
+    output = terminal.run("\n".join(steps).replace("/path/to/checkout", str(ROOT)))
     sys.stdout.write(output)
 
     assert f"using {tmp_path}/.venv/bin/clusterctl" in output
@@ -84,12 +76,3 @@ def test_a_cluster_is_built_by_hand(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     before, after, *_ = re.findall(r"(?m)^report .*? (w[123]) +(w[123])", output)
     (_, first_standby), (new_owner, _) = before, after
     assert new_owner == first_standby
-    assert '"id": "w1"' in output
-    assert "w4 is deregistered from the masters and Consul" in output
-
-
-def test_the_readme_describes_the_same_cluster() -> None:
-    in_readme = parse(blocks("README.md", "Use the cluster")[0], "README.md")
-    in_guide = parse(block("deploy/by-hand.md", "1. Describe the cluster"), "by-hand.md")
-    assert in_readme.masters == in_guide.masters
-    assert in_readme.discovery == in_guide.discovery

@@ -1,0 +1,85 @@
+"""Follow "Use the cluster" in the README as it is printed, with real Consul and grpcurl."""
+
+import json
+import os
+import re
+import shutil
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.samples import blocks
+from tests.support.servers.programs import GRPCURL, require_program
+from tests.support.terminal import Terminal
+from tests.support.waiting import WAIT_S
+from tools.dev.environment import ROOT
+
+pytestmark = pytest.mark.campaign
+
+CURL = "curl --fail --silent --noproxy '*'"
+REPLICAS_OF_W4 = range(28, 37)
+"""A quarter of the 128 replicas, within the balancer's bounds."""
+
+
+@pytest.fixture
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, consul_binary: Path) -> Iterator[Path]:
+    """A new reader's home, who has Consul and grpcurl. It is removed afterwards, because installations are large."""
+    (home := tmp_path / "home").mkdir()
+    (programs := tmp_path / "bin").mkdir()
+    for program in (consul_binary, require_program(GRPCURL)):
+        (programs / program.name).symlink_to(program)
+    for name in [name for name in os.environ if name.startswith(("CLUSTER_", "CONSUL_", "PYTHON", "XDG_"))]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("PATH", os.pathsep.join([str(programs), f"{sys.base_prefix}/bin", os.defpath, "/usr/sbin"]))
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.chdir(ROOT)
+    yield home
+    shutil.rmtree(home)
+
+
+@pytest.mark.timeout(20 * WAIT_S)
+@pytest.mark.parametrize("has_coordinator_alone", [False, True], ids=["nothing installed", "the coordinator alone"])
+def test_the_four_uses_work_on_the_quickstart(home: Path, has_coordinator_alone: bool) -> None:
+    """Shards move to a new worker and back as soon as the cluster runs, and again after Ctrl-C and a second start."""
+    terminal = Terminal.isolated()
+    online = Terminal.local(ROOT)
+    online.run("tools/clusterctl --version")  # The launchers' installation needs the network.
+    activate = ""
+    if has_coordinator_alone:
+        activate = ". ~/.venv/bin/activate"
+        online.run(f"python3 -m venv ~/.venv; {activate}; tools/install")
+
+    start, *uses = blocks("README.md", "Use the cluster")
+    [consul_ui] = re.findall(r"<(http://127\.0\.0\.1:\d+)/ui/>", (ROOT / "README.md").read_text(encoding="utf-8"))
+    steps = [
+        "exec 2>&1; ip link set lo up",
+        activate,
+        "set -m",  # As at a keyboard, the first terminal's command gets a process group, and does not ignore SIGINT.
+        f"(exec {start}) > ~/first-terminal 2>&1 &",
+        "set +m; trap 'cat ~/first-terminal' EXIT",
+        "until grep -qs 'The cluster is running' ~/first-terminal; do kill -0 $!; sleep 0.1; done",
+        *uses,
+        f"{CURL} {consul_ui}/ui/ > ~/ui.html",
+        f"{CURL} {consul_ui}/v1/catalog/services > ~/services.json",
+        "kill -INT -- -$!; wait $!",
+    ]
+    for first_line in ("starting 3 master(s) and 3 worker(s)", "resuming 3 master(s) and 3 worker(s)"):
+        output = terminal.run("\n".join(steps))
+        sys.stdout.write(output)
+        (home / "first-terminal").unlink()
+
+        assert first_line in output
+        assert re.search(r"(?m)^m[123] +leader ", output)
+        assert re.search(r"(?m)^ *64 .* w[123], w[123] ", output)
+        assert len(re.findall(r"(?m)^loop_\d\d .* w[123] ", output)) == 15
+        assert '"id": "w1"' in output
+        assert "<title>Consul" in (home / "ui.html").read_text()
+        assert json.loads((home / "services.json").read_text()).keys() >= {"coordinator", "worker-agent"}
+        [replicas] = re.findall(r"w4 joined in .*: (\d+) shards", output)
+        assert int(replicas) in REPLICAS_OF_W4
+        assert re.search(r"(?m)^w4 +active ", output)
+        assert "w4 drained in" in output
+        assert "w4 is deregistered from the masters and Consul" in output
+        assert "stopped; the data remains" in output
