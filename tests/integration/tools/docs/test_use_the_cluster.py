@@ -40,37 +40,34 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, consul_binary: Path) -
 
 
 @pytest.mark.timeout(20 * WAIT_S)
-@pytest.mark.parametrize("has_coordinator_alone", [False, True], ids=["nothing installed", "the coordinator alone"])
-def test_the_four_uses_work_on_the_quickstart(home: Path, has_coordinator_alone: bool) -> None:
-    """Shards move to a new worker and back as soon as the cluster runs, and again after Ctrl-C and a second start."""
+def test_the_four_uses_work_on_the_quickstart(home: Path) -> None:
+    """Shards move to a new worker and back as soon as the cluster runs, and again after Ctrl-C and a second start.
+
+    The second start is from an active installation of the coordinator alone, which cannot run the quickstart itself.
+    """
     terminal = Terminal.isolated()
-    online = Terminal.local(ROOT)
-    online.run("tools/clusterctl --version")  # The launchers' installation needs the network.
-    activate = ""
-    if has_coordinator_alone:
-        activate = ". ~/.venv/bin/activate"
-        online.run(f"python3 -m venv ~/.venv; {activate}; tools/install")
+    activate = ". ~/.venv/bin/activate"
+    # These two installations need the network.
+    Terminal.local(ROOT).run(f"tools/clusterctl --version; python3 -m venv ~/.venv; {activate}; tools/install")
 
     start, *uses = blocks("README.md", "Use the cluster")
-    [consul_ui] = re.findall(r"<(http://127\.0\.0\.1:\d+)/ui/>", (ROOT / "README.md").read_text(encoding="utf-8"))
-    steps = [
-        "exec 2>&1; ip link set lo up",
-        activate,
-        "set -m",  # As at a keyboard, the first terminal's command gets a process group, and does not ignore SIGINT.
-        f"(exec {start}) > ~/first-terminal 2>&1 &",
-        "set +m; trap 'cat ~/first-terminal' EXIT",
-        "until grep -qs 'The cluster is running' ~/first-terminal; do kill -0 $!; sleep 0.1; done",
-        *uses,
-        f"{CURL} {consul_ui}/ui/ > ~/ui.html",
-        f"{CURL} {consul_ui}/v1/catalog/services > ~/services.json",
-        "kill -INT -- -$!; wait $!",
-    ]
-    for first_line in ("starting 3 master(s) and 3 worker(s)", "resuming 3 master(s) and 3 worker(s)"):
+    [consul] = re.findall(r"<(http://127\.0\.0\.1:\d+)/ui/>", (ROOT / "README.md").read_text(encoding="utf-8"))
+    for preparation, first_word in (("", "starting"), (activate, "resuming")):
+        steps = [
+            "exec 2>&1; ip link set lo up",
+            "set -m",  # As at a keyboard, the first terminal gets a process group, and does not ignore SIGINT.
+            f"({preparation}\nexec {start}) > ~/first-terminal 2>&1 &",
+            "set +m; trap 'cat ~/first-terminal; rm ~/first-terminal' EXIT",
+            "until grep -qs 'The cluster is running' ~/first-terminal; do kill -0 $!; sleep 0.1; done",
+            *uses,
+            f"{CURL} {consul}/ui/ > ~/ui.html",
+            f"{CURL} {consul}/v1/catalog/services > ~/services.json",
+            "kill -INT -- -$!; wait $!",
+        ]
         output = terminal.run("\n".join(steps))
         sys.stdout.write(output)
-        (home / "first-terminal").unlink()
 
-        assert first_line in output
+        assert f"{first_word} 3 master(s) and 3 worker(s)" in output
         assert re.search(r"(?m)^m[123] +leader ", output)
         assert re.search(r"(?m)^ *64 .* w[123], w[123] ", output)
         assert len(re.findall(r"(?m)^loop_\d\d .* w[123] ", output)) == 15
