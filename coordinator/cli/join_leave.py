@@ -28,7 +28,7 @@ from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.discovery.consul_access import load_access
 from coordinator.common.discovery.consul_entries import Entry, parse_health, parse_service
 from coordinator.common.model.errors import ConfigError, Expired, Forbidden
-from coordinator.common.rpc.locator import quickstart_config, state_directory
+from coordinator.common.rpc.locator import quickstart_config
 from coordinator.common.runtime.accounts import check_access, check_owner
 from coordinator.common.runtime.data_format import check_format
 from coordinator.common.runtime.processes import is_alive
@@ -40,7 +40,7 @@ from coordinator.local.app import inspect_app
 from coordinator.local.consul_agent import consul_get, consul_put
 from coordinator.local.daemons import last_line
 from coordinator.local.errors import LocalError
-from coordinator.local.local_worker import LocalWorker, stop_process
+from coordinator.local.local_worker import LocalWorker, default_directory, stop_process
 from coordinator.local.machine import files_of_daemon
 
 IN_SERVICE = ("active", "draining")
@@ -222,7 +222,7 @@ def _check_drain(client: ClusterClient, node: str) -> int:
 
 
 def _local_worker(node: str, directory: Path | None) -> LocalWorker:
-    worker = LocalWorker(node, (directory or state_directory() / "workers" / node).expanduser().absolute())
+    worker = LocalWorker(node, (directory or default_directory(node)).expanduser().absolute())
     try:
         owner = worker.joined_id()
     except OSError as error:

@@ -16,6 +16,7 @@ import psutil
 
 from coordinator.common.config.loader import load, render, validate, worker_settings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.rpc.locator import state_directory
 from coordinator.common.runtime import signals
 from coordinator.common.runtime.endpoints import worker_endpoints
 from coordinator.common.runtime.files import read_if_exists, write_durably
@@ -28,6 +29,11 @@ from coordinator.local.errors import LocalError
 JOIN_OPTIONS = ("zone", "weight", "grpc_address", "http_address", "app", "pools", "stateless")
 OWNER_MARK = "# Written by `clusterctl nodes join` for worker "
 """Begins the configuration of a joined worker, before its id. It is part of the file's format, so it cannot change."""
+
+
+def default_directory(worker_id: str) -> Path:
+    """Return the directory of a worker that is joined without --dir."""
+    return state_directory() / "workers" / worker_id
 
 
 class LocalWorker:

@@ -26,7 +26,7 @@ from coordinator.common.config.settings import (
     PlacementSettings,
     WorkerSettings,
 )
-from coordinator.common.console.output import join_lines
+from coordinator.common.console.output import echo, join_lines
 from coordinator.common.model.cron import PRIORITY_CLASSES, CronJobSpec
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.accounts import check_access
@@ -35,6 +35,7 @@ from coordinator.fleet.quotas.policy import DEV_PROFILE
 from coordinator.local.daemons import running_with
 from coordinator.local.errors import LocalError
 from coordinator.local.local_cluster import LocalCluster, WaitTimeout, make_config, wait_until
+from coordinator.local.local_worker import LocalWorker, default_directory
 from coordinator.local.machine import files_of_daemon, master_at, save_config
 from coordinator.local.ports import free_ports
 
@@ -204,12 +205,20 @@ def is_replicated(client: ClusterClient, replicas: int) -> bool:
     )
 
 
+def _stopped_joined_workers(client: ClusterClient) -> set[str]:
+    """Return the workers with shards that `nodes join` once started on this machine, and that are not running."""
+    holders = {name for shard in client.shards.list().shards for name in shard.in_sync}
+    workers = [LocalWorker(name, default_directory(name)) for name in holders - active_workers(client)]
+    return {worker.id for worker in workers if worker.joined_id() == worker.id and worker.process() is None}
+
+
 def wait_serving(cluster: LocalCluster, client: ClusterClient, worker_ids: Sequence[str]) -> None:
     """Wait until the workers run their app and every shard and job is assigned. Raises LocalError if a daemon exits.
 
     Unlike `LocalCluster.wait_ready`, this accepts fewer workers than replicas and is not satisfied by the worker
     states that the masters saved before a restart.
     """
+    announced: set[str] = set()
 
     def is_serving() -> bool:
         if exited := cluster.exited():
@@ -218,6 +227,10 @@ def wait_serving(cluster: LocalCluster, client: ClusterClient, worker_ids: Seque
         if missing := sorted(set(worker_ids) - (active_workers(client) & running)):
             raise CoordinatorError(f"{', '.join(missing)} did not load the app and join")
         if (status := client.status()).jobs_without_owner or not is_replicated(client, status.settings.replicas):
+            # A joined worker outlives the others, so it may have a shard's only current replica.
+            for name in sorted(_stopped_joined_workers(client) - announced):
+                announced.add(name)
+                echo(f"waiting for the shards of {name}; in another terminal, run `clusterctl nodes join {name}`")
             raise CoordinatorError("; ".join(status.problems) or "shards or jobs are not assigned")
         return True
 

@@ -19,6 +19,8 @@ from tools.dev.environment import ROOT
 pytestmark = pytest.mark.campaign
 
 CURL = "curl --fail --silent --noproxy '*'"
+CTRL_C = "kill -INT -- -$!; wait $!"
+RUNNING = "The cluster is running"
 REPLICAS_OF_W4 = range(28, 37)
 """A quarter of the 128 replicas, within the balancer's bounds."""
 
@@ -39,6 +41,23 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, consul_binary: Path) -
     shutil.rmtree(home)
 
 
+def start_in_first_terminal(*, until: str, preparation: str = "") -> list[str]:
+    """Return the first lines of a script, which start the README's cluster and wait until it prints `until`."""
+    start = blocks("README.md", "Use the cluster")[0]
+    return [
+        "exec 2>&1; ip link set lo up",
+        "set -m",  # As at a keyboard, the first terminal gets a process group, and does not ignore SIGINT.
+        f"({preparation}\nexec {start}) > ~/first-terminal 2>&1 &",
+        "set +m; trap 'cat ~/first-terminal; rm ~/first-terminal' EXIT",
+        wait_for(until),
+    ]
+
+
+def wait_for(text: str) -> str:
+    """Return a command that waits until the first terminal shows a text, and fails if its command ends before."""
+    return f"until grep -qs '{text}' ~/first-terminal; do kill -0 $!; sleep 0.1; done"
+
+
 @pytest.mark.timeout(20 * WAIT_S)
 def test_the_four_uses_work_on_the_quickstart(home: Path) -> None:
     """Shards move to a new worker and back as soon as the cluster runs, and again after Ctrl-C and a second start.
@@ -50,19 +69,15 @@ def test_the_four_uses_work_on_the_quickstart(home: Path) -> None:
     # These two installations need the network.
     Terminal.local(ROOT).run(f"tools/clusterctl --version; python3 -m venv ~/.venv; {activate}; tools/install")
 
-    start, *uses = blocks("README.md", "Use the cluster")
+    _, *uses = blocks("README.md", "Use the cluster")
     [consul] = re.findall(r"<(http://127\.0\.0\.1:\d+)/ui/>", (ROOT / "README.md").read_text(encoding="utf-8"))
     for preparation, first_word in (("", "starting"), (activate, "resuming")):
         steps = [
-            "exec 2>&1; ip link set lo up",
-            "set -m",  # As at a keyboard, the first terminal gets a process group, and does not ignore SIGINT.
-            f"({preparation}\nexec {start}) > ~/first-terminal 2>&1 &",
-            "set +m; trap 'cat ~/first-terminal; rm ~/first-terminal' EXIT",
-            "until grep -qs 'The cluster is running' ~/first-terminal; do kill -0 $!; sleep 0.1; done",
+            *start_in_first_terminal(until=RUNNING, preparation=preparation),
             *uses,
             f"{CURL} {consul}/ui/ > ~/ui.html",
             f"{CURL} {consul}/v1/catalog/services > ~/services.json",
-            "kill -INT -- -$!; wait $!",
+            CTRL_C,
         ]
         output = terminal.run("\n".join(steps))
         sys.stdout.write(output)
@@ -80,3 +95,19 @@ def test_the_four_uses_work_on_the_quickstart(home: Path) -> None:
         assert "w4 drained in" in output
         assert "w4 is deregistered from the masters and Consul" in output
         assert "stopped; the data remains" in output
+
+
+@pytest.mark.timeout(20 * WAIT_S)
+@pytest.mark.usefixtures("home")
+def test_a_start_asks_for_a_joined_worker_that_has_stopped() -> None:
+    """The worker never left, and ended after the cluster, as at a reboot. The advice brings the cluster back."""
+    terminal = Terminal.isolated()
+    Terminal.local(ROOT).run("tools/clusterctl --version")
+    terminal.run("\n".join([*start_in_first_terminal(until=RUNNING), "tools/node-join --id w4", CTRL_C]))
+    steps = [
+        *start_in_first_terminal(until="run `clusterctl nodes join w4`"),
+        "tools/clusterctl nodes join w4",
+        wait_for(RUNNING),
+        CTRL_C,
+    ]
+    sys.stdout.write(terminal.run("\n".join(steps)))
