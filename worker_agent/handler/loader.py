@@ -48,6 +48,8 @@ def add_app_directory(target: str) -> None:
         sys.path.insert(0, os.environ[RELEASE_VARIABLE])
         return
     top = target.partition(":")[0].partition(".")[0]
+    if top == "worker_agent":  # An example is part of the running package, also when it is started in a checkout.
+        return
     spec = importlib.util.find_spec(top) if top.isidentifier() else None
     origin = spec and spec.origin
     if not origin or (origin.startswith(sysconfig.get_path("stdlib")) and "-packages" not in origin):
