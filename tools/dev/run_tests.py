@@ -24,11 +24,16 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
+
+from coordinator.common.runtime.cgroups import read_cgroup_limits
 from tools.dev.environment import ROOT
 
 SERVERS = "COORDINATOR_TESTS_SERVERS"
 """With "required", a test fails if its server cannot be installed. With "forbidden", it fails if it needs one."""
 CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+IS_MEMORY_SHORT = min(read_cgroup_limits().memory_bytes, psutil.virtual_memory().total) < 5 << 30
+"""The groups of tests need several GiB together. Without that, they run one after another, each in one process."""
 INTEGRATION_PROCESSES = min(CORES * 3 // 2, 12)
 """More than the cores, because these tests mostly wait."""
 SDK_TESTS = "tests/integration/worker_agent/sdk"
@@ -133,10 +138,15 @@ def files_with_marker(name: str) -> list[str]:
     return [path.relative_to(ROOT).as_posix() for path in files]
 
 
+def processes_option(count: int) -> str:
+    """Return the option that divides the tests among some processes. With 0, pytest runs them itself."""
+    return f"--numprocesses={0 if IS_MEMORY_SHORT else count}"
+
+
 def unit_step(pytest: Sequence[str], tier: str) -> NamedCommand:
     """Return the step that runs the unit tests."""
     # They outlast the steps beside them, and a single process would then leave the other core idle.
-    several = f"--numprocesses={max(2, CORES // 2)}"
+    several = processes_option(max(2, CORES // 2))
     return NamedCommand("unit tests", [*pytest, "-m", tier, "--dist=worksteal", several, "tests/unit"], COMPUTING_NICE)
 
 
@@ -147,7 +157,7 @@ def smoke_steps(pytest: Sequence[str], tier: str) -> list[NamedCommand]:
     sdk_files = [path for path in files if path.startswith(SDK_TESTS)]
     other_files = [path for path in files if path not in sdk_files]
     smoke = [*pytest, "-m", f"{tier} and smoke"]
-    parallel = ["--dist=loadfile", f"--numprocesses={min(CORES, INTEGRATION_PROCESSES)}"]
+    parallel = ["--dist=loadfile", processes_option(min(CORES, INTEGRATION_PROCESSES))]
     return [
         NamedCommand("end-to-end tests", [*smoke, *parallel, "--ports=1/2", *other_files]),
         NamedCommand("end-to-end tests of the SDK", [*smoke, "--ports=2/2", *sdk_files]),
@@ -156,10 +166,10 @@ def smoke_steps(pytest: Sequence[str], tier: str) -> list[NamedCommand]:
 
 def slow_steps(pytest: Sequence[str], tier: str) -> list[NamedCommand]:
     """Return the other groups of tests, which run at the same time, the longest first."""
-    half = f"--numprocesses={CORES // 2 if CORES >= 4 else 0}"
+    half = processes_option(CORES // 2 if CORES >= 4 else 0)
     computing = [*pytest, "-m", tier, "--dist=worksteal"]
     waiting = [*pytest, "-m", f"{tier} and not cpu_bound", "--dist=loadfile", "--no-loadscope-reorder"]
-    most = [f"--numprocesses={INTEGRATION_PROCESSES}", "--ports=1/2", f"--ignore={SDK_TESTS}", "tests/integration"]
+    most = [processes_option(INTEGRATION_PROCESSES), "--ports=1/2", f"--ignore={SDK_TESTS}", "tests/integration"]
     return [
         NamedCommand("integration tests", [*waiting, *most]),
         NamedCommand("integration tests of the SDK", [*waiting, half, "--ports=2/2", SDK_TESTS]),
@@ -193,6 +203,9 @@ class Outcome(NamedTuple):
 
 def run_steps(steps: Iterable[NamedCommand], beside: Sequence[NamedCommand] = ()) -> list[str]:
     """Run `steps` in order, and all of `beside` meanwhile, whose output follows. Return the names of the failures."""
+    if IS_MEMORY_SHORT:
+        steps = [*steps, *beside]
+        beside = ()
     failed = []
 
     def report(step: NamedCommand, outcome: Outcome) -> None:

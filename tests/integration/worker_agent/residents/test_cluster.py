@@ -205,7 +205,7 @@ def test_a_message_that_crashes_the_program_fails_alone(client: ClusterClient) -
     tell(client, user := unique_name("ann"), say="one")
     with pytest.raises(TaskFailed, match="the connection to resident notes broke"):
         tell(client, user, say="poison", crash=True)
-    with pytest.raises(TaskFailed, match="the connection to resident notes broke.* exceeded its memory_mb"):
+    with pytest.raises(TaskFailed, match=r"the connection to resident notes broke.* exceeded its memory_mb"):
         tell(client, user, say="large", allocate_mb=2 * MEMORY_MB, pause_s=WAIT_S)
     with pytest.raises(TaskFailed, match="exited with status 4"):
         tell(client, user, say="half", break_off=0.5)  # The reply looks complete.
