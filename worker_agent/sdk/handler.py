@@ -23,7 +23,7 @@ from coordinator.fleet.tasks.functions import Declaration, declare
 from coordinator.fleet.tasks.json_budget import OverBudget, current_json_budget
 from coordinator.fleet.tasks.payloads import to_json
 from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS, mark_unset
-from coordinator.fleet.tasks.unset_spacing import SPACED_COLON, restore_unset
+from coordinator.fleet.tasks.unset_spacing import SPACED_KEY_END, restore_unset
 from worker_agent.common.argument_cost import is_cheap
 from worker_agent.runtime.values.ambiguity import (
     check_round_trip,
@@ -244,8 +244,8 @@ class Handler:
         keywords = {name: getattr(values, f"argument_{name}") for name in self.parameters}
         if values.unset_fields:
             mark_unset(keywords, values.unset_fields)
-        if SPACED_COLON in arguments:  # They hold the result of a pipeline's previous stage.
-            restore_unset(keywords, arguments, only_defaults=True)
+        if SPACED_KEY_END in arguments:  # They hold the result of a pipeline's previous stage.
+            restore_unset(keywords, arguments)
         return keywords
 
     def encode_result(self, result: object) -> str:

@@ -40,7 +40,7 @@ def to_json(value: object, *, converts_keys: bool = False, keeps_unset: bool = F
         converter = _Converter(_refuse, current_json_budget.get())
         plain = converter.convert(value, converts_keys)
         text = _encode(plain)
-        text.encode()
+        text.encode()  # Refuses lone surrogates, as `space_unset` requires.
         return space_unset(value, plain, _encode) if keeps_unset and converter.has_models else text
     except (TypeError, RecursionError) as error:
         raise ValueError(str(error)) from None

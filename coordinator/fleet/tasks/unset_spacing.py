@@ -23,9 +23,12 @@ from typing import Any
 
 from coordinator.fleet.tasks.unset_fields import holds_default, is_model
 
-SPACED_COLON = "  :"
+SPACED_KEY_END = '"  :'
 _STRING = re.compile(r'("(?:[^"\\]++|\\.)*+)"(  :(?=\S))?')
-"""A JSON string without its closing quote, and then the spaced colon if it has one."""
+"""Matches a JSON string. Group 1 lacks its closing quote, and group 2 is the spaced colon, if it has one.
+
+A colon with a space after it does not count, because a person has aligned that by hand.
+"""
 _UNSET = "\ud800"
 """Ends an unset field's key while it is parsed, when spaces do not exist. Valid text never has a lone surrogate."""
 
@@ -43,30 +46,28 @@ def space_unset(value: object, plain: Any, encode: Callable[[Any], str]) -> str:
         renamed = {key + _UNSET if key in unset_keys else key: each for key, each in fields.items()}
         fields.clear()
         fields.update(renamed)
-    return encode(plain).replace(f'{_UNSET}":', f'"{SPACED_COLON}')
+    return encode(plain).replace(f'{_UNSET}":', SPACED_KEY_END)
 
 
-def restore_unset(value: object, text: str, *, only_defaults: bool = False) -> None:
-    """Mark the fields that `space_unset` has spaced as unset.
+def restore_unset(value: object, text: str) -> None:
+    """Mark the fields that `space_unset` has spaced as unset, in the value that pydantic has read from `text`.
 
-    Args:
-        value: What pydantic has read from `text`.
-        only_defaults: Leave a field set unless it holds its default, because any caller may have written the text.
-            See `mark_unset`.
+    As in `mark_unset`, a field stays set unless it holds its default. So `exclude_unset` never hides data, such as a
+    list that was changed in place.
     """
-    if SPACED_COLON not in text:
+    if SPACED_KEY_END not in text:
         return
     plain = json.loads(_STRING.sub(_move_spacing_into_key, text), object_pairs_hook=_ParsedObject)
     for model, fields in _models(value, plain):
         for name in type(model).model_fields:
             if _json_key(model, name, fields) not in fields.unset_keys:
                 continue
-            if not only_defaults or holds_default(model, name):
+            if holds_default(model, name):
                 model.model_fields_set.discard(name)
 
 
 def without_spacing(text: str) -> str:
-    """Return a result of `space_unset` as 0.1.0 wrote it."""
+    """Return a result of `space_unset` as compact JSON, as 0.1.0 wrote it."""
     return _STRING.sub(lambda match: f'{match[1]}":' if match[2] else match[0], text)
 
 

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import NoReturn, Protocol
 
 from coordinator.features.blobs.reference import NAME_PREFIX, WORKSPACE_KEY
-from coordinator.fleet.tasks.unset_spacing import SPACED_COLON, without_spacing
+from coordinator.fleet.tasks.unset_spacing import SPACED_KEY_END, without_spacing
 from worker_agent.common.protocol.requests import Changes, ReadState, Runtime
 from worker_agent.errors import Released, StaleRead
 from worker_agent.runtime.replay.entries.identity import digest
@@ -149,7 +149,7 @@ class Conflicts:
     async def _is_current(self, own: OwnRead, current: str | None) -> bool:
         if await is_same_value(self._runtime, current, own.text):
             return True
-        if own.is_committed and own.text and SPACED_COLON in own.text:
+        if own.is_committed and own.text and SPACED_KEY_END in own.text:
             # A replay has made this text anew, but 0.1.0 may have stored it.
             return await is_same_value(self._runtime, current, without_spacing(own.text))
         return False

@@ -183,7 +183,7 @@ class ResultType(NamedTuple):
     is_annotated: bool = False
     keeps_types: bool = False
     """Whether a value comes back as it was. `decode` then also reads the text of shapes.py."""
-    is_json: bool = False
+    is_stored_as_given: bool = False
     """Whether the result is JSON text already, and is stored unchanged."""
 
     @classmethod
@@ -216,7 +216,7 @@ class ResultType(NamedTuple):
         Raises:
             InvalidRequest: It cannot be stored, or exceeds `bytes_max`. The message refers to it as `what`.
         """
-        if self.is_json:
+        if self.is_stored_as_given:
             text = str(value)
             check_value_size(len(text.encode()), what, bytes_max)
             return text, self.decode(text)
@@ -282,7 +282,7 @@ def _decode_result(hint: Any, text: str) -> Any:
 
 ANY_TYPE = ResultType(partial(_decode_result, Any), keeps_types=True)
 """Keeps the types of a value that has no annotation."""
-JSON_TEXT = ResultType(str, is_json=True)
+JSON_TEXT = ResultType(decode=str, is_stored_as_given=True)
 """Keeps JSON text as it is, with the spacing of its unset fields."""
 
 

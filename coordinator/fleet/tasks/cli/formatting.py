@@ -23,6 +23,7 @@ from coordinator.fleet.tasks.summary import (
     describe_balancers,
 )
 from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS
+from coordinator.fleet.tasks.unset_spacing import without_spacing
 
 NO_APPLICATION = "no application is registered; start a worker with --app MODULE:APP"
 PAYLOAD_CHARS_MAX = 500
@@ -93,7 +94,7 @@ def task_text(task: records.TaskInfo, overview: Overview) -> str:
         ("failures", f"{task.failures} of {task.attempts_max} attempts" if task.failures else ""),
         ("model usage", _usage_text(task.attempts)),
         ("arguments", _shorten(arguments_text(task))),
-        ("result", _shorten(task.result)),
+        ("result", _shorten(without_spacing(task.result))),
     ]
     summary = facts([pair for pair in pairs if pair[1]])
     steps = [line for step in overview.steps for line in step_lines(step, step.result)]

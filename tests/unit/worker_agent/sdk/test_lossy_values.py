@@ -205,8 +205,7 @@ class Move:
     to: Address
 
 
-class Stamped(BaseModel):
-    id: UUID = Field(default_factory=uuid4)
+class Note(BaseModel):
     text: str = ""
     data: bytes = b""
 
@@ -223,8 +222,8 @@ class Holder(BaseModel):
     "model",
     [
         *PATCHES,
-        Stamped(data=b"\xff"),
-        Stamped(text='  :"text"  :1 \\'),
+        Note(data=b"\xff"),
+        Note(text='  :"text"  :1 \\'),
         Holder(thePatch=Patch(eMail=None)),
         Holder(by_number={2: Address(city=None), 1: Address(street=None)}),
         Holder(queue=deque([Address(city="Oslo")])),
@@ -245,6 +244,24 @@ async def test_state_keeps_the_unset_fields(model: BaseModel) -> None:
         assert await ctx.state.get("model") == payloads.to_plain(model)
 
     await run(serve(handler))
+
+
+class Profile(BaseModel):
+    id: UUID = Field(default_factory=uuid4)
+    tags: list[str] = []
+    name: str = ""
+
+
+async def test_a_field_that_holds_data_comes_back_set() -> None:
+    """Pydantic takes these for unset, and `exclude_unset` would lose them."""
+    profile = Profile()
+    profile.tags.append("new")
+
+    async def handler(ctx: Context) -> Any:
+        await ctx.state.put("profile", profile)
+        return given([await ctx.state.get("profile", type=Profile)])
+
+    assert await run(serve(handler)) == [{"id": str(profile.id), "tags": ["new"]}]
 
 
 async def test_a_renamed_field_of_the_state_stays_unset() -> None:
