@@ -93,8 +93,8 @@ def dev(
     Shows what the app's handlers print, log and raise. Saving one of its Python files reloads it, and keeps all state
     and waiting tasks. After a broken edit, the old code goes on serving.
 
-    It has one master and one worker. The next start with the same --dir resumes with the same daemons and data,
-    whatever the app. To start afresh, delete that directory.
+    Without --full, it has one master and one worker. The next start with the same --dir resumes with the same daemons
+    and data, whatever the app. To start afresh, delete that directory.
 
     Masters listen on ports from 7101 (gRPC), 7151 (Raft) and 7201 (HTTP); workers from 7301 (gRPC), 7351 (peer),
     7401 (HTTP) and 7501 (gateway). A cluster in another --dir gets free ports instead, so that it can run beside this

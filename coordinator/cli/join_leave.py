@@ -374,7 +374,7 @@ def _describe_missing_share(client: ClusterClient, view: records.NodeView) -> st
         return None
     # No move is planned for a shard that is moving, or that has just moved, as after the previous worker's join.
     if plan.deferred or plan.running_moves:
-        reason = "; ".join(plan.deferred) or "other moves must finish first"
+        reason = "; ".join([*plan.deferred, *plan.refusals]) or "other moves must finish first"
         return f"{node} has {view.replicas} of its {share.goal} shards; waiting ({reason})"
     return None
 
