@@ -108,7 +108,7 @@ def test_the_restart_loop_applies_an_app_with_a_sandbox(site: Site) -> None:
             machine.run("systemctl daemon-reload")
     serve_public_page(site.workstation)
     before = {machine: set(process_ids(machine)) for machine in site.machines[:3]}
-    _, restart = blocks("deploy/machines.md", "Upgrade")
+    *_, restart = blocks("deploy/machines.md", "Upgrade")
     site.run(restart)
     assert all(old.isdisjoint(process_ids(machine)) for machine, old in before.items())
     site.check_chat()

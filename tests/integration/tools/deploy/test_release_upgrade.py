@@ -131,15 +131,20 @@ def test_three_machines_serve_throughout_their_upgrade(network: Network, consul_
     old_prefix = workstation.prefix
     del workstation.environment["PYTHONPATH"]
 
-    install_new, restart = blocks("deploy/machines.md", "Upgrade")
+    try_agent, install_new, back_up, restart = blocks("deploy/machines.md", "Upgrade")
     with running_load(old_prefix) as old_load, running_load(workstation.prefix) as new_load:
+        site.run(f"cd ~/agent; {try_agent}")
         with site.online():
             site.run(with_residents(install_new))
         work.wait_for_cron_run()
         site.run(block("operate/cron.md", "Let long runs finish"))
+        site.run(back_up)
         site.run(restart)
         work.check(daemon_count=6)
         sys.stdout.write(f"{old_load()} rounds of the old client, and {new_load()} of the new one\n")
+
+    # The way back: the previous release reads the backup that the new `clusterctl` has taken.
+    site.run(f"PYTHONPATH={OLD} clusterctl restore masters ~/prod/*.backup --all --user-state --into ~/restored")
 
 
 def test_serve_keeps_its_work_through_its_upgrade(network: Network, consul_binary: Path) -> None:
