@@ -20,17 +20,20 @@ from itertools import count
 from coordinator.client import ClusterClient, connect
 
 PAUSE_S = 0.05
-TIMEOUT_S = 10.0
-"""The client's default."""
+ONE_MACHINE = "--one-machine"
+RESTART_S_MAX = 60.0
 
 
 @contextmanager
-def running_load(prefix: Sequence[str], *, timeout_s: float = TIMEOUT_S) -> Iterator[Callable[[], int]]:
+def running_load(prefix: Sequence[str], *, is_one_machine: bool = False) -> Iterator[Callable[[], int]]:
     """Run the load under a command prefix. Yield a function that awaits progress and returns the round count.
 
-    `timeout_s` is the time limit of each request.
+    One machine cannot answer while it restarts. So its users' requests get a longer time limit, and there are none for
+    its master, which would fail without waiting.
     """
-    command = [*prefix, sys.executable, "-P", __file__, str(timeout_s)]
+    command = [*prefix, sys.executable, "-P", __file__]
+    if is_one_machine:
+        command.append(ONE_MACHINE)
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
 
         def wait_for_progress() -> int:
@@ -82,7 +85,13 @@ def _read(client: ClusterClient, user: str, key: str) -> str:
 
 def main() -> None:
     """Answer each line of standard input once every thread has made progress. At its end, verify all writes."""
-    done, kinds = threading.Event(), (_write, _write, _chat, _query_masters)
+    done = threading.Event()
+    kinds: list[Callable[[ClusterClient, str, threading.Event], Iterator[None]]] = [_write, _write, _chat]
+    if ONE_MACHINE in sys.argv:
+        client = connect(timeout_s=RESTART_S_MAX)
+    else:
+        client = connect()
+        kinds.append(_query_masters)
     rounds = [0] * len(kinds)
 
     def run(index: int) -> None:
@@ -94,7 +103,7 @@ def main() -> None:
             traceback.print_exc()
             os._exit(1)
 
-    with connect(timeout_s=float(sys.argv[1])) as client:
+    with client:
         threads = [threading.Thread(target=run, args=[index]) for index in range(len(kinds))]
         for thread in threads:
             thread.start()

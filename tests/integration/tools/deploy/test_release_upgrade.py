@@ -23,7 +23,6 @@ from tests.integration.tools.deploy.test_machines import Site
 from tests.integration.tools.deploy.test_one_machine import CONFIG, Account
 from tests.support.releases import extract_previous_release, has_previous_release
 from tests.support.samples import block, blocks
-from tests.support.waiting import WAIT_S
 from tools.dev.environment import ROOT
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3 * INSTALL_S)]
@@ -148,7 +147,7 @@ def test_three_machines_serve_throughout_their_upgrade(network: Network, consul_
 
 
 def test_serve_keeps_its_work_through_its_upgrade(network: Network, consul_binary: Path) -> None:
-    """An ordinary account has the service. Its only machine restarts, so requests need a longer time limit."""
+    """An ordinary account has the service. Its users' requests wait for the restart."""
     account = Account(network, "server", "ann", "libpam-systemd polkitd")
     host = account.host
     host.allow_sandboxes()
@@ -172,7 +171,7 @@ def test_serve_keeps_its_work_through_its_upgrade(network: Network, consul_binar
 
     active = "new"
     old_client = [*host.prefix, "env", f"PYTHONPATH={OLD}", f"CLUSTER_CONFIG={SERVE_CONFIG}"]
-    with running_load(old_client, timeout_s=WAIT_S):
+    with running_load(old_client, is_one_machine=True):
         work.wait_for_cron_run()
         run(block("operate/cron.md", "Let long runs finish"))
         run(block("deploy/serve.md", "Upgrade Fleet Coordinator"))
