@@ -79,8 +79,8 @@ async def test_reading_many_items_moves_the_attempt_and_keeps_finished_steps(mov
         except BaseException:
             return None  # That does not help.
 
-    tester = make_tester(turn)
-    assert await tester.run("turn", user="ann") == expected
+    async with make_tester(turn) as tester:
+        assert await tester.run("turn", user="ann") == expected
     assert (moved, payments, tester.output) == (["ann"], [1], ["paid"])
 
 

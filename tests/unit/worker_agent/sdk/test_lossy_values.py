@@ -148,7 +148,8 @@ async def test_a_model_that_only_its_own_json_can_hold_keeps_its_unset_fields() 
         await ctx.cache.set("model", model)
         return given([await ctx.cache.get("model"), await ctx.step(Step("load", inputs=[]), returning(model, Any))])
 
-    assert await run(serve(handler)) == [{"handle": "handle"}] * 2
+    async with serve(handler) as tester:
+        assert await run(tester) == [{"handle": "handle"}] * 2
 
 
 async def test_a_tasks_result_keeps_its_unset_fields() -> None:
