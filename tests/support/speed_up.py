@@ -24,7 +24,7 @@ if "coordinator" in programs:
     evaluation.NO_DATA_MS //= {factor}
     hangs.QUIET_S_MIN /= {factor}
 elif any(each.startswith(("worker-agent", "worker_agent.")) for each in programs):
-    from coordinator.fleet.monitoring import samples
+    from coordinator.common.metrics import samples
     from worker_agent.runtime.llm import health
     samples.EVENT_WINDOW_S /= {factor}
     health.UNANSWERED_S /= {factor}

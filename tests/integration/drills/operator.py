@@ -154,6 +154,8 @@ def operate(directory: Path, factor: int, *, masters: int = 1) -> Iterator[Opera
         cluster.start()
         cluster.wait_ready()
         client = cluster.client()
+        for log in directory.glob("logs/*.log"):  # Python only prints this, and goes on.
+            assert "Error in sitecustomize" not in log.read_text(), f"time is not sped up; see {log}"
         with running_dashboard(cluster) as address:
             wait_for_instances(cluster)
             wait_until(lambda: client.scaling.set_size("batch", 1), "the pool is sized")
