@@ -5,17 +5,15 @@ from __future__ import annotations
 import shutil
 import sys
 import time
-from functools import partial
 from pathlib import Path
 
 import pytest
 
-from coordinator.fleet.tasks.model import DEFAULT_POOL
 from tests.integration.drills.chat import serve_chat
 from tests.support.faults.contention import busy_disk, congested_loopback, limited_instances
 from tests.support.faults.hosts import run_on_hosts
+from tests.support.leaks import bytes_until_nearly_full
 from tests.support.waiting import WAIT_S, wait_until
-from worker_agent.common.process.cgroup_limits import memory_for_app
 
 pytestmark = pytest.mark.campaign
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
@@ -80,9 +78,8 @@ def test_a_leak_in_a_container_without_swap(tmp_path: Path) -> None:
         chat.users(4),
     ):
         chat.turn()
-        pools = partial(chat.client.metrics.current, "pool")
-        used_percent = wait_until(lambda: pools()[DEFAULT_POOL].get("memory_percent"), "the new instance has reported")
-        chat.turn(leak_bytes=round((97 - used_percent) / 100 * memory_for_app(MEMORY_BYTES)))
+        handler_pid = chat.client.tasks.submit("process_id").result(WAIT_S)
+        chat.turn(leak_bytes=bytes_until_nearly_full(handler_pid, machine_bytes=MEMORY_BYTES))
         instance = chat.wait_for_bottleneck("memory_pressure").subject
         chat.wait_for_remedy("to 2 instances (memory_pressure")
         chat.wait_for_remedy(f"replace instance {instance}")

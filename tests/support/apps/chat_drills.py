@@ -1,5 +1,6 @@
 """The README's streaming chat, whose turns can also compute or leak."""
 
+import os
 import time
 
 from worker_agent import App, Context
@@ -22,3 +23,8 @@ async def cache_tuning(ctx: Context) -> list[int]:
     """Return whether this process's cache compresses, its factor of memory, and whether it writes behind."""
     await ctx.cache.set("key", 1)
     return list(ctx.cache._tiers._shared.tuning)
+
+
+@app.task
+async def process_id() -> int:
+    return os.getpid()

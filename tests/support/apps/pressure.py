@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from worker_agent import App, Context
 
 CPU_CORES_LIMIT = 0.25
-MEMORY_BYTES_LIMIT = 512 << 20
+MEMORY_BYTES_LIMIT = 1 << 30
 
 app = App()
 app.pool("narrow", slots=1)
@@ -39,13 +39,10 @@ def burn(until: str) -> None:
 
 
 @app.task
-def leak(until: str) -> None:
-    """Leak most of the memory limit, and allocate enough objects to cause full collections."""
-    leaked.append(b"x" * int(0.9 * MEMORY_BYTES_LIMIT))
-    while not os.path.exists(until):
-        objects = [[number] for number in range(400_000)]
-        time.sleep(0.2)
-        objects.clear()
+def leak(until: str, size_bytes: int) -> None:
+    """Leak some memory, and occupy a slot."""
+    leaked.append(b"x" * size_bytes)
+    hold(until)
 
 
 @app.task

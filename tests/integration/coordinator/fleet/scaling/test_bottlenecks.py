@@ -27,6 +27,7 @@ from coordinator.local.local_cluster import LocalCluster
 from tests.integration.coordinator.fleet.tasks.test_task_api import Cli
 from tests.support.apps.pressure import CPU_CORES_LIMIT, MEMORY_BYTES_LIMIT
 from tests.support.cluster import Cluster
+from tests.support.leaks import bytes_until_nearly_full
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
@@ -147,7 +148,10 @@ def test_real_pressure_triggers_its_signature(tmp_path: Path, task: str, signatu
             return client.scaling.status().pools[0].ready == 2
 
         old = handler_process(client)
-        running = client.tasks.submit(task, {"until": str(release)})
+        arguments: dict[str, object] = {"until": str(release)}
+        if task == "leak":
+            arguments["size_bytes"] = bytes_until_nearly_full(old, machine_bytes=MEMORY_BYTES_LIMIT)
+        running = client.tasks.submit(task, arguments)
         (found,) = wait_until(overloaded, signature)
         assert wait_until(increases, "the pool grows") == [f"{signature} on {found.subject}"]
         release.touch()
