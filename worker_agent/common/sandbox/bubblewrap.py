@@ -109,7 +109,7 @@ class Bubblewrap:
 
             def attach(data: bytes) -> str:
                 """Pass data in a file without a name, and return its descriptor as an argument."""
-                file = stack.enter_context(open(os.memfd_create("bubblewrap"), "r+b", buffering=0))
+                file = stack.enter_context(open(kernel.create_memory_file("bubblewrap"), "r+b", buffering=0))
                 os.pwrite(file.fileno(), data, 0)
                 passed.append(file.fileno())
                 return str(file.fileno())

@@ -21,6 +21,7 @@ _AT_FDCWD, _AT_RECURSIVE, _MOUNT_ATTR_RDONLY = -100, 0x8000, 1
 _LANDLOCK_CREATE_RULESET_VERSION = _LANDLOCK_RULE_PATH_BENEATH = 1
 _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _SECCOMP_MODE_FILTER = 22, 38, 2
 _CAPABILITY_VERSION_3 = 0x20080522
+_MFD_CLOEXEC = 1
 
 _libc = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
 
@@ -89,6 +90,11 @@ def unshare(flags: int) -> None:
 def open_pidfd(process_id: int) -> int:
     """Return a process's descriptor. Portable builds of Python, such as conda-forge's, lack `os.pidfd_open`."""
     return _call("syscall", _PIDFD_OPEN, process_id, 0, what="pidfd_open")
+
+
+def create_memory_file(name: str) -> int:
+    """Return the descriptor of a new file in memory. Portable builds of Python lack `os.memfd_create` too."""
+    return _call("memfd_create", name.encode(), _MFD_CLOEXEC)
 
 
 def join_namespaces(process_id: int, flags: int) -> None:
