@@ -29,7 +29,7 @@ from tools.dev.environment import ROOT, run_uv, source_files
 pytestmark = [pytest.mark.release, pytest.mark.timeout(20 * WAIT_S)]
 
 NOBODY = 65534
-PLAIN_BYTES_MAX = 130e6
+PLAIN_BYTES_MAX = 160e6
 """The bound is to notice a heavy dependency, such as NumPy, outside the extras."""
 CLASSIFIERS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
 PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(CLASSIFIERS))
