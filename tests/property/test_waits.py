@@ -11,12 +11,13 @@ from random import Random
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from coordinator.common.model.errors import TaskCancelled
 from tests.property.test_replay import SETTINGS, Program, blocks, pause
 from tests.support.examples import examples
+from tests.support.waiting import WAIT_S
 from worker_agent import App, Context
 from worker_agent.common.protocol.requests import (
     Append,
@@ -161,8 +162,11 @@ async def check(program: Program, crashes: list[int], random: Random) -> None:
     for number in itertools.count(1):
         world.calls_left, world.seen = crashes.pop() if crashes else 10**9, {}
         invocation = Invocation("t", number, "handler", "ann", "{}", "t", {}, may_resume=True)
+        attempt = asyncio.create_task(Runner(app, SETTINGS).run(invocation, world))
+        await asyncio.wait([attempt], timeout=WAIT_S)
+        assert attempt.done(), "the attempt hangs"
         try:
-            _, changes, _ = await asyncio.create_task(Runner(app, SETTINGS).run(invocation, world))
+            _, changes, _ = attempt.result()
             break
         except (TaskCancelled, Suspended):
             world.calls_left = 0
@@ -176,7 +180,17 @@ async def check(program: Program, crashes: list[int], random: Random) -> None:
     assert set(taken.values()) <= {1}, "a signal was taken twice"
 
 
+STEP, COUNT, PEEK = ("step", None), ("count", None), ("peek", None)
+BUSY_BRANCH: Program = [
+    ("loop", [STEP]),
+    ("gather", [[STEP], [STEP], [STEP, COUNT, STEP]]),
+    ("background", [PEEK, STEP, STEP]),
+]
+"""Its calls follow each other without a gap. A wait beside it must still go on once the replay is over."""
+
+
 @settings(max_examples=examples(100))
+@example(program=[("loop", [PEEK]), ("background", BUSY_BRANCH), ("select", None)], crashes=[15, 9, 4], seed=551)
 @given(blocks(STATEMENTS), st.lists(st.integers(2, 25), max_size=4), st.integers())
 def test_changes_commit_once_and_waits_keep_their_outcomes(program: Program, crashes: list[int], seed: int) -> None:
     asyncio.run(check(program, crashes, Random(seed)))
