@@ -247,7 +247,8 @@ def test_cancellation_and_timeout_keep_the_process(client: ClusterClient, tmp_pa
     handle.cancel()
     assert outcomes(handle) == ["cancelled"]
     assert "Traceback" not in log_of(handle)
-    assert outcomes(client.tasks.submit("wait_for", arguments, timeout_s=0.05)) == ["timed_out"] * 3
+    # This one has no step, because a timeout inside a step is not retried.
+    assert outcomes(client.tasks.submit("await_named", arguments, timeout_s=0.05)) == ["timed_out"] * 3
     assert client.tasks.submit("process_id").result(WAIT_S) == process_id
 
 

@@ -227,6 +227,8 @@ async def test_a_driver_that_exits_at_startup(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setenv("PLAYWRIGHT_NODEJS_PATH", sys.executable)  # Python exits on the driver's JavaScript.
     with pytest.raises(ConfigError, match="memory_gb"):
         await AppTester(App(browser=True)).__aenter__()
+    # Playwright raises when the driver's pipe closes, and reaps it in a task that must end before this test's loop.
+    await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
 
 
 async def test_an_app_on_a_worker(settings: BrowserSettings, site: Site, tmp_path: Path) -> None:
