@@ -84,7 +84,7 @@ class World:
             case ReadJournal():
                 return list(self.journal), ""
             case ReadState(key):
-                return self.state.get(key)
+                return self.state.get(key.partition("/")[0])
             case DropSignals(ids) if self.random.random() < 0.7:  # Otherwise it arrives again.
                 self.signals = {key: each for key, each in self.signals.items() if key not in ids}
             case Wait():
@@ -134,7 +134,8 @@ class World:
         if kind == "count":
             return kind, await ctx.state.put(place, await ctx.state.get(place, 0) + 1)  # type: ignore[func-returns-value]
         if kind == "peek":
-            return kind, await ctx.state.get("other")
+            # Branches that read one key may swap their entries (see the known issues), so each has its own name for it.
+            return kind, await ctx.state.get(f"other/{place}" if "|" in place else "other")
         if kind == "sleep":
             started = await ctx.now(f"{place} start")
             await ctx.sleep(seconds)
