@@ -154,7 +154,7 @@ def run(arguments: list[str] | None = None) -> int:
         error.show(message := io.StringIO())
         _print_error(message.getvalue())
         return error.exit_code
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         return 130
     except BrokenPipeError:
         # The reader closed the pipe (`clusterctl events | head`). Discard the buffered output.

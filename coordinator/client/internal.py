@@ -26,7 +26,7 @@ class AsyncInternalClient(Namespace):
         """Send a protobuf request with the usual routing and retries, and return the protobuf response."""
         return await self._connection.state_calls.call(request, self._masters.timeout_s)
 
-    async def export_shard(self, from_hash: int) -> AsyncGenerator[state_pb2.ExportUsersResponse, None]:
+    async def export_shard(self, from_hash: int) -> AsyncGenerator[state_pb2.ExportUsersResponse]:
         """Yield a snapshot of the users from a key hash to the end of its shard. The time limit applies to each batch.
 
         Raises:

@@ -133,7 +133,7 @@ class AsyncStateClient(Namespace):
         page_size: int = 0,
         stale: bool = False,
         timeout_s: float | None = None,
-    ) -> AsyncGenerator[Entry | LogKey, None]:
+    ) -> AsyncGenerator[Entry | LogKey]:
         """Yield a user's entries in byte order of their keys. `timeout_s` applies to each page.
 
         Each page is a consistent snapshot, but the scan as a whole is not. A log has `is_log` and no `value`.
@@ -358,7 +358,7 @@ class AsyncStateClient(Namespace):
 
     async def pages(
         self, user: str, key: str, start: int = 0, limit: int = 100, *, timeout_s: float | None = None
-    ) -> AsyncGenerator[LogPage[bytes], None]:
+    ) -> AsyncGenerator[LogPage[bytes]]:
         """Yield a log in pages until it has no more.
 
         Args:
@@ -429,7 +429,7 @@ class AsyncStateClient(Namespace):
 
     # Many users
 
-    async def users(self, *, page_size: int = 0, timeout_s: float | None = None) -> AsyncGenerator[str, None]:
+    async def users(self, *, page_size: int = 0, timeout_s: float | None = None) -> AsyncGenerator[str]:
         """Yield every user that has a key, in hash order. `timeout_s` applies to each page.
 
         A user that exists throughout the listing appears exactly once, even if shards move, split or merge.

@@ -164,6 +164,6 @@ def _uses_config(process: psutil.Process, arguments: list[str], config: Path) ->
     named += [argument.partition("=")[2] for argument in arguments if argument.startswith("--config=")]
     try:
         folder = Path(process.cwd())
-    except (psutil.Error, OSError):  # Another user's process: only an absolute path can match.
+    except psutil.Error, OSError:  # Another user's process: only an absolute path can match.
         folder = Path("/unknown")
     return any((folder / one).resolve() == config.resolve() for one in named)

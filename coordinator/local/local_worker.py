@@ -113,7 +113,7 @@ class LocalWorker:
         """Return the certificate directory of the operator who joined this worker, if it was recorded."""
         try:
             return Path(json.loads(self._operator_file.read_bytes())["certificate_directory"])
-        except (OSError, ValueError, KeyError):
+        except OSError, ValueError, KeyError:
             return None
 
     def save_app_directory(self) -> None:
@@ -160,6 +160,6 @@ def stop_process(process: psutil.Process) -> bool:
             time.sleep(0.05)
     except psutil.NoSuchProcess:
         pass
-    except (psutil.AccessDenied, PermissionError):
+    except psutil.AccessDenied, PermissionError:
         raise LocalError(f"not permitted to stop process {process.pid}; run this as the user who started it") from None
     return True

@@ -26,7 +26,7 @@ def resolves(host: str) -> bool:
     """Return whether `host` is an IP address, or a name that can be looked up now."""
     try:
         socket.getaddrinfo(host, None)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
     return True
 
@@ -35,7 +35,7 @@ def is_local(host: str) -> bool:
     """Return whether a name or an IP address belongs to one of this machine's interfaces."""
     try:
         found = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
     for family, kind, _, _, address in found:
         ip = str(address[0])
@@ -66,5 +66,5 @@ def leads_here(host: str, port: int) -> bool:
             with incoming:
                 incoming.settimeout(PROBE_TIMEOUT_S)
                 return incoming.recv(len(nonce)) == nonce
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False

@@ -178,7 +178,7 @@ def test_a_master_survives_any_frames(directories: Iterator[Path], bodies: list[
                     net.links[target]._onMessageReceived(net.links[target].nodes[sender], message)
                 for _ in range(3):
                     net.turn()
-            except (ProtocolViolation, CorruptData):
+            except ProtocolViolation, CorruptData:
                 break
         else:
             # Run long enough for elections in whatever term the master has adopted.

@@ -169,7 +169,7 @@ async def check(program: Program, crashes: list[int], random: Random) -> None:
         try:
             _, changes, _ = attempt.result()
             break
-        except (TaskCancelled, Suspended):
+        except TaskCancelled, Suspended:
             world.calls_left = 0
             for task in (others := asyncio.all_tasks() - {asyncio.current_task()}):
                 task.cancel()

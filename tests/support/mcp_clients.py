@@ -91,7 +91,7 @@ async def signing_proxy(user: User, gateways: list[str]) -> AsyncIterator[str]:
             try:
                 async for data in upstream.content.iter_any():
                     await response.write(data)
-            except (aiohttp.ClientError, ConnectionError):
+            except aiohttp.ClientError, ConnectionError:
                 response.force_close()
             return response
 

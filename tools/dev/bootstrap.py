@@ -15,11 +15,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-PYTHON_MIN = (3, 11)
+PYTHON_MIN = (3, 14)
 
 if __name__ == "__main__":
     if sys.version_info < PYTHON_MIN:
-        sys.exit(f"tools: needs Python 3.11 or later; {sys.executable} is {sys.version.split()[0]}")
+        sys.exit(f"tools: needs Python 3.14 or later; {sys.executable} is {sys.version.split()[0]}")
     sys.dont_write_bytecode = True
     sys.path[0] = str(Path(__file__).resolve().parents[2])
 
@@ -92,7 +92,7 @@ def update_lock(arguments: list[str]) -> None:
     parser = argparse.ArgumentParser(prog="tools/lock", description=f"Update {LOCK_NAME} from pyproject.toml.")
     parser.add_argument("--upgrade", action="store_true", help="also upgrade packages that are already locked")
     command = ["compile", f"--directory={ROOT}", "pyproject.toml", f"--output-file={LOCK_NAME}", "--extra=dev"]
-    command += ["--universal", "--python-version=3.11", "--no-annotate", "--custom-compile-command=tools/lock"]
+    command += ["--universal", "--python-version=3.14", "--no-annotate", "--custom-compile-command=tools/lock"]
     command.append("--generate-hashes")
     if parser.parse_args(arguments).upgrade:
         command.append("--upgrade")

@@ -6,8 +6,8 @@ import shutil
 import sys
 import sysconfig
 
-PYTHON_MIN = (3, 11)
-PYTHON_MAX = (3, 14)
+PYTHON_MIN = (3, 14)
+PYTHON_MAX = (3, 15)
 """The locked packages may have no wheels for a later one."""
 MODULES = ("ctypes", "sqlite3", "ssl", "venv", "zlib")
 """A distribution's minimal package, or a build without the system's headers, lacks some of these."""

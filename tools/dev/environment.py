@@ -60,7 +60,7 @@ def environment_name(root: Path, develop: bool) -> str:
     if develop:
         python_and_root = repr((sys.version, sys.platform, sys.executable, root))
         return "develop-" + _digest(root, [root / LOCK_NAME, root / "pyproject.toml"], python_and_root)
-    # One Python has many paths: python3, python3.11, and one in each virtual environment.
+    # One Python has many paths: python3, python3.14, and one in each virtual environment.
     python = repr((sys.version, sys.platform, os.path.realpath(sys.base_prefix)))
     return _runtime_prefix(root) + hashlib.sha256(python.encode()).hexdigest()[:6]
 
@@ -92,7 +92,7 @@ def find_active_clusterctl(extra: str = "") -> Path | None:
     A search of the PATH could find Kubernetes' program of the same name.
     """
     pythons = [sys.executable]
-    # The launchers prefer the newest Python, which may be outside the active environment.
+    # The launchers prefer Python 3.14, which may be outside the active environment.
     if not os.environ.get("PYTHON"):
         pythons.insert(0, "python3")
     script = "from coordinator.local.daemons import program; print(program('clusterctl'))"
@@ -153,7 +153,7 @@ def run_uv(
         uv = shutil.which("uv", path=os.pathsep.join(str(directory / name) for name in ("bin", "Scripts")))
         pip_config = run([*pip, "config", "list"], "reading pip's settings")
     if uv is None:
-        raise InstallError(f"{sys.executable} has no pip; install pip or uv (on Debian: apt-get install python3-venv)")
+        raise InstallError(f"{sys.executable} has no pip; install pip or uv")
     options, variables = uv_settings(pip_config)
     if main_index_only:
         variables.pop("UV_EXTRA_INDEX_URL", None)

@@ -151,7 +151,7 @@ def _fetch_key(resolver: Any, name: bytes) -> bytes | None:
     try:
         records = (resolver or dns).resolve(name.decode(), "TXT", lifetime=DNS_TIMEOUT_S)
         return b"".join(records[0].strings)
-    except (dns.NXDOMAIN, dns.NoAnswer):
+    except dns.NXDOMAIN, dns.NoAnswer:
         return None
     except (exception.Timeout, dns.NoNameservers, dns.NoResolverConfiguration) as error:
         raise Outage(f"cannot look up {name.decode()}: {error}") from None

@@ -52,7 +52,7 @@ async def paying(label: str, cost_usd: float, *, may_overdraw: bool = False, wai
     reservation_id = await _reserve(runtime, request, wait_s)
     try:
         yield
-    except (PermanentError, Outage):
+    except PermanentError, Outage:
         usage = Usage()
         raise
     finally:

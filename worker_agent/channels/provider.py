@@ -51,7 +51,7 @@ def unknown_errors_as_outages(provider: Linkable) -> Iterator[None]:
     """Turn any error of a call to the provider into an Outage, unless it is a PermanentError."""
     try:
         yield
-    except (PermanentError, Outage):
+    except PermanentError, Outage:
         raise
     except Exception as error:  # Keep only the type, because the text may have a URL with a token.
         raise Outage(f"channel {provider.name} has raised {type(error).__name__}") from None

@@ -72,7 +72,7 @@ def is_cheap(schema: str, arguments: str) -> bool:
         _Walk(root).visit(root, _DECODER.decode(arguments))
     except json.JSONDecodeError as error:
         return error.pos < SEPARATORS_MAX  # pydantic and the task's owner both fail at the same place.
-    except (_OverBudget, RecursionError, ValueError, TypeError, LookupError, AttributeError):
+    except _OverBudget, RecursionError, ValueError, TypeError, LookupError, AttributeError:
         return False  # The last four mean a malformed schema.
     return True
 

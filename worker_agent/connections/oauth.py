@@ -136,7 +136,7 @@ async def _fetch_tokens(client: OAuthClient, form: dict[str, str]) -> Tokens:
             code = error_code(body["error"])
             raise unavailable if code in _TEMPORARY_ERRORS else TokenRefused(code)
         return msgspec.convert(body, Tokens, strict=False)  # Some send `expires_in` as a string.
-    except (ValueError, msgspec.ValidationError):  # Such as the error page of a proxy.
+    except ValueError, msgspec.ValidationError:  # Such as the error page of a proxy.
         raise unavailable from None
 
 

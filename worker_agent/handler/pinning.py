@@ -17,12 +17,12 @@ import pkgutil
 import sys
 import time
 from collections.abc import Iterator
+from compression import zstd
 from contextlib import suppress
 from importlib import machinery, util
 from types import CodeType, ModuleType
 
 from coordinator import __version__
-from coordinator.common.runtime.compression import zstd
 from coordinator.common.runtime.sources import FRAMEWORK, read_sources, version_of
 from worker_agent.common.protocol.commands import CodeSnapshot
 from worker_agent.handler.libraries import imported_libraries

@@ -36,7 +36,7 @@ async def serve_webhook(app: App, command: WebhookCommand) -> Response:
                 return command.respond(webhook.verifier.admit(request))
             case _:
                 assert_never(command)
-    except (Forbidden, InvalidRequest, Unreachable):
+    except Forbidden, InvalidRequest, Unreachable:
         raise
     except Exception as error:
         raise CoordinatorError(locate_error_type(error)) from None

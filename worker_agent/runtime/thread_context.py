@@ -24,7 +24,7 @@ def carry_context() -> None:
 
     @wraps(start)
     def start_in_context(self: threading.Thread) -> None:
-        has_context = isinstance(getattr(self, "_context", None), Context)  # Python 3.14's `Thread(context=...)`.
+        has_context = isinstance(getattr(self, "_context", None), Context)  # From `Thread(context=...)`.
         if current_owner.get() is not PROCESS and not has_context and self.ident is None:
             vars(self)["run"] = partial(_run_thread, self, copy_context(), self.run)
         start(self)

@@ -563,7 +563,7 @@ class App:
 def _check_guard(guard: GuardFunction, task: TaskDefinition, *, is_batch: bool) -> None:
     try:
         inspect.signature(guard).bind("ctx", "message", "attachments")
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise TypeError(f"guard must be a function that takes (ctx, message, attachments), got {guard!r}") from None
     if is_batch or task.loop:
         raise ValueError(f"task {task.name!r} has a guard, so it runs only in a thread, and not as a batch or a loop")

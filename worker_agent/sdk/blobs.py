@@ -61,7 +61,7 @@ class Blobs:
         """
         add_write(self._replay.changes, self._writable_key(name), None)
 
-    async def stream(self, name: str) -> AsyncGenerator[bytes, None]:
+    async def stream(self, name: str) -> AsyncGenerator[bytes]:
         """Yield a blob's content in pieces.
 
         Args:

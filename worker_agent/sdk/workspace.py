@@ -90,7 +90,7 @@ class Workspace:
         outputs = [_Output(output_bytes_max), _Output(output_bytes_max)]
         child.stdin.write(data)
         child.stdin.close()
-        reading = asyncio.gather(*map(_Output.read, outputs, (child.stdout, child.stderr)))
+        reading = asyncio.gather(*map(_Output.read, outputs, (child.stdout, child.stderr), strict=False))
         status, is_timed_out = -9, False
         try:
             async with asyncio.timeout(timeout_s):

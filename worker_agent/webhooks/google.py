@@ -89,7 +89,7 @@ class GooglePubSub(Verifier):
         try:
             push = request.json()
             return f"{push['subscription']}/{push['message']['messageId']}"
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             raise InvalidRequest("the body is not a Pub/Sub message; turn off payload unwrapping") from None
 
     @staticmethod
@@ -126,6 +126,6 @@ class GooglePubSub(Verifier):
 
         try:
             self._certificates = await asyncio.to_thread(download)
-        except (OSError, HTTPException, ValueError, TypeError):
+        except OSError, HTTPException, ValueError, TypeError:
             return  # The old keys stay in use. Without any, requests report the failure.
         self._fetched_at_s = time.monotonic()

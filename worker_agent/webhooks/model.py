@@ -62,7 +62,7 @@ class WebhookRequest:
         """Return the body as JSON. Raises InvalidRequest."""
         try:
             return json.loads(self.body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise InvalidRequest("the request body is not valid JSON") from None
 
 

@@ -18,7 +18,7 @@ class StandardWebhooks(Verifier):
             from standardwebhooks.webhooks import EmptyWebhookSecretError, Webhook, WebhookVerificationError
         try:
             self._webhook = Webhook(secret)
-        except (ValueError, RuntimeError, EmptyWebhookSecretError):
+        except ValueError, RuntimeError, EmptyWebhookSecretError:
             raise ValueError('the webhook secret is empty or not base64; pass the one that begins "whsec_"') from None
         self._refusal = WebhookVerificationError
 
@@ -37,7 +37,7 @@ class StandardWebhooks(Verifier):
         """
         try:
             self._webhook.verify(request.body, dict(request.headers), json_parse=False)
-        except (self._refusal, ValueError):
+        except self._refusal, ValueError:
             raise Forbidden("webhook-signature is missing, wrong or too old; check the secret and the clocks") from None
         # The signature covers "ID.TIME.BODY", so with a dot in the id, part of a body could pass as one.
         if "." in (event_id := request.headers["webhook-id"]):

@@ -79,7 +79,7 @@ class Twilio(Verifier):
                 and len(request.body) <= BODY_BYTES_MAX
                 and self._validator.validate(url, request.form, signature)
             )
-        except (InvalidRequest, ValueError):
+        except InvalidRequest, ValueError:
             is_signed = False
         if not is_signed:
             raise Forbidden("X-Twilio-Signature is missing or wrong; check the auth token and the verifier's url")

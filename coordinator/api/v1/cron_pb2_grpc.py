@@ -5,7 +5,7 @@ import warnings
 
 from coordinator.api.v1 import cron_pb2 as coordinator_dot_api_dot_v1_dot_cron__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

@@ -48,7 +48,7 @@ class AsyncDeploymentsClient(Namespace):
 
     async def reload(
         self, worker_id: str, *, grace_s: float = GRACE_S, timeout_s: float = RELOAD_TIMEOUT_S
-    ) -> AsyncGenerator[records.ReloadProgress, None]:
+    ) -> AsyncGenerator[records.ReloadProgress]:
         """Have a worker serve the app as it is on its disk now, and yield each stage. The last one is "serving".
 
         `clusterctl dev` does this after each edit. It needs an operator's certificate, and an app without a release.

@@ -77,7 +77,11 @@ class _IgnoreFile(NamedTuple):
             parents = negation.strip("/").split("/")[:-1]
             if "**" in parents[1:]:
                 parents = parents[: parents.index("**", 1)] + ["*"] * len(names)
-            if len(parents) >= len(names) and parents[0] != "**" and all(map(fnmatchcase, names, parents)):
+            if (
+                len(parents) >= len(names)
+                and parents[0] != "**"
+                and all(map(fnmatchcase, names, parents, strict=False))
+            ):
                 return True
         return False
 

@@ -75,7 +75,7 @@ class ThreadCalls:
             wanted = ThreadRange(
                 thread=model.check_thread_id(thread), after=after, before=before, limit=limit, view=view
             )
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise InvalidRequest(f"invalid range: after={after}, before={before}, limit={limit}; use counts") from None
         return await self.read_range(wanted)
 
@@ -132,7 +132,7 @@ class ThreadCalls:
         try:
             message = ThreadEvent(id=message_id, text=text)
             message.attachments.extend(Attachment(media_type=each.media_type, filename=each.filename) for each in files)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise InvalidRequest("the message's text, id, media types and file names must be valid strings") from None
         for attachment, (content, _, _) in zip(message.attachments, files, strict=True):
             if isinstance(content, str):
@@ -179,7 +179,7 @@ class ThreadCalls:
             return await self.router.submit_with_retries(submission)
         return await self.router.submit(submission)
 
-    def follow(self, thread: str, after: int) -> AsyncGenerator[task_pb2.TaskUpdate, None]:
+    def follow(self, thread: str, after: int) -> AsyncGenerator[task_pb2.TaskUpdate]:
         """Yield the `events` after a position, and drafts, for ever. The thread need not exist yet."""
         if not 0 <= after < 1 << 32:
             raise InvalidRequest(f"invalid position {after}; use that of the last event received, or 0")

@@ -198,7 +198,7 @@ class AsyncThreadsClient(Namespace):
         page = await self._calls(user).read(thread, after=after, before=before, limit=limit, view=view)
         return from_proto(records.ThreadPage, page)
 
-    async def follow(self, thread: str, *, user: str, after: int = 0) -> AsyncGenerator[records.ThreadEvent, None]:
+    async def follow(self, thread: str, *, user: str, after: int = 0) -> AsyncGenerator[records.ThreadEvent]:
         """Yield a thread's events and drafts as they happen, across turns and failovers, without end.
 
         Args:

@@ -75,7 +75,7 @@ def new_rewind(position: int, seen: int | None = None) -> ThreadRewind:
     """Return the request to rewind a thread to before the message at a position. Raises InvalidRequest."""
     try:
         return ThreadRewind(position=position, seen=seen)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InvalidRequest(f"cannot rewind to {position!r:.30} with seen={seen!r:.30}; use positions") from None
 
 

@@ -34,7 +34,7 @@ def new_search(query: str, *, thread: str, start: str, limit: int) -> ThreadSear
     """Return the request for a page of a search. Raises InvalidRequest."""
     try:
         search = ThreadSearch(query=query, thread=thread, start=start, limit=limit)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InvalidRequest(
             f"cannot search for {query!r:.100} with limit {limit!r:.30}; use text and a count"
         ) from None

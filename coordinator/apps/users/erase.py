@@ -52,7 +52,7 @@ async def erase(connection: Connection, user: str) -> None:
     above = (await read_generation(connection, user)).number
     try:
         erased = await _erase_rows(connection, user_pb2.EraseUserRequest(user=user, above=above))
-    except (Forbidden, InvalidRequest):
+    except Forbidden, InvalidRequest:
         raise
     except CoordinatorError as error:
         raise ErasureIncomplete(
@@ -85,7 +85,7 @@ async def erase_for_import(connection: Connection, user: str, *, has_blobs: bool
     request = user_pb2.EraseUserRequest(user=user, above=before.number, keeps_access=True, needs_bucket=has_blobs)
     try:
         return (await _erase_rows(connection, request)).generation
-    except (Forbidden, InvalidRequest):
+    except Forbidden, InvalidRequest:
         raise
     except CoordinatorError as error:
         outcome = "The user's data may already be erased"

@@ -68,14 +68,14 @@ async def export_rows(rows: RowReader, user: str, path: Path) -> Contents:
         # A backup has the content of a bucket's object in the chunk's own row.
         return chunk.data or b"".join(value(key) for key in blob_layout.piece_keys(chunk_hash, chunk.size_bytes))
 
-    async def batches() -> AsyncGenerator[ExportUserResponse, None]:
+    async def batches() -> AsyncGenerator[ExportUserResponse]:
         for batch in export_user(user, rows):
             yield batch
 
     return await _write(user, path, _records(batches(), read_part))
 
 
-async def _write(user: str, path: Path, source: AsyncGenerator[list[Record], None]) -> Contents:
+async def _write(user: str, path: Path, source: AsyncGenerator[list[Record]]) -> Contents:
     contents, writer = Contents(), await asyncio.to_thread(ExportWriter, path, user)
     is_empty = True
     try:
@@ -96,7 +96,7 @@ async def _write(user: str, path: Path, source: AsyncGenerator[list[Record], Non
     return contents
 
 
-async def _cluster_records(connection: Connection, user: str) -> AsyncGenerator[list[Record], None]:
+async def _cluster_records(connection: Connection, user: str) -> AsyncGenerator[list[Record]]:
     blobs = RemoteBlobs(connection.state_calls, user)
     async with aclosing(_records(_snapshot(connection, user), blobs.read_part)) as batches:
         async for records in batches:
@@ -106,8 +106,8 @@ async def _cluster_records(connection: Connection, user: str) -> AsyncGenerator[
 
 
 async def _records(
-    snapshot: AsyncGenerator[ExportUserResponse, None], read_part: Callable[[str, int], Awaitable[bytes]]
-) -> AsyncGenerator[list[Record], None]:
+    snapshot: AsyncGenerator[ExportUserResponse], read_part: Callable[[str, int], Awaitable[bytes]]
+) -> AsyncGenerator[list[Record]]:
     holders: dict[Reference, list[Record]] = {}
     async with aclosing(snapshot) as batches:
         async for batch in batches:
@@ -142,7 +142,7 @@ async def _records(
         yield records
 
 
-async def _snapshot(connection: Connection, user: str) -> AsyncGenerator[ExportUserResponse, None]:
+async def _snapshot(connection: Connection, user: str) -> AsyncGenerator[ExportUserResponse]:
     request = ExportUserRequest(user=user)
 
     async def read(address: str, stream: Any, timeout_s: float) -> Any:

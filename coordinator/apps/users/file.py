@@ -85,7 +85,7 @@ class ExportWriter:
         self._temporary.unlink(missing_ok=True)
 
 
-def read_records(path: Path) -> Generator[Record, None, None]:
+def read_records(path: Path) -> Generator[Record]:
     """Yield the records between the first and the last. Raises CorruptData or InvalidRequest."""
     try:
         with gzip.open(path) as lines:

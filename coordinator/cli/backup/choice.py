@@ -89,7 +89,7 @@ def _check_origin(backup: BackupFile, ca_path: Path | None) -> None:
         raise InvalidRequest(f"cannot check whether {name} is forged; {advice}")
     try:
         trusted = [ca.public_key() for ca in load_pem_x509_certificates(ca_path.read_bytes())]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise InvalidRequest(f"cannot read a certificate from {ca_path}; {advice}") from None
     for key in keys:
         with suppress(ValueError, TypeError):

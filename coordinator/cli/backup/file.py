@@ -21,6 +21,7 @@ from __future__ import annotations
 import os
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from compression import zstd
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
@@ -42,7 +43,6 @@ from coordinator.common.model.errors import (
     OutcomeUnknown,
 )
 from coordinator.common.model.keys import is_reserved
-from coordinator.common.runtime.compression import zstd
 from coordinator.common.runtime.files import replace_file, sync_directory, sync_file, touch_private
 from coordinator.core.machine.backup import MAGIC as MASTERS_MAGIC
 from coordinator.core.machine.backup import Backup, decode_backup

@@ -137,7 +137,7 @@ def describe_lost_variables(session: Session, deployment: Deployment) -> str:
         return ""
     try:
         in_file = dotenv_values(".env", interpolate=False)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     deployed = {variable.name: variable.value for variable in deployment.variables}
     names = {name for name, value in in_file.items() if deployed.get(name) != value}

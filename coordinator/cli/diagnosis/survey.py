@@ -210,5 +210,5 @@ def _read_health(connection: socket.socket, daemon: DaemonFacts) -> None:
             daemon.clock = ClockSample(int(time_ms) / 1_000 - (sent_s + error_s), error_s)
         daemon.disk_percent = float(health["metrics"]["disk_percent"])
         daemon.consul_state = str(dict(health["services"]).get("consul", ""))
-    except (http.client.HTTPException, ValueError, KeyError, TypeError):
+    except http.client.HTTPException, ValueError, KeyError, TypeError:
         raise OSError("invalid response to /health") from None

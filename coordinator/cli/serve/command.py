@@ -380,7 +380,7 @@ def _has_new_address(machine: Machine) -> bool:
     """
     try:
         saved = load_config(machine.directory)
-    except (CoordinatorError, OSError):  # The operator may be editing the file.
+    except CoordinatorError, OSError:  # The operator may be editing the file.
         return False
     return saved is not None and detected_move(machine, saved) not in (None, LOOPBACK)
 

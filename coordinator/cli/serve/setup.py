@@ -301,7 +301,7 @@ def was_removed(machine: Machine, credentials: Credentials | None) -> bool:
             if any(master.id == machine.master_id for master in client.status().masters):
                 return False
             views = client.nodes.list().nodes
-    except (CoordinatorError, OSError):
+    except CoordinatorError, OSError:
         return False
     workers = [view for view in views if machine.worker_id in (view.node.id, view.node.first_worker)]
     return all(view.node.drain_requested and not view.replicas for view in workers)

@@ -222,7 +222,7 @@ def master_settings(config: ClusterConfig, master_id: str) -> MasterSettings:
 
 
 def with_masters(
-    config: ClusterConfig, masters: Iterable["MasterSettings | Member | records.Master"], own_id: str
+    config: ClusterConfig, masters: Iterable[MasterSettings | Member | records.Master], own_id: str
 ) -> ClusterConfig:
     """Replace the configured masters with the cluster's current ones. The table of `own_id` is kept in any case."""
     tables = {

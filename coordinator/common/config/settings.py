@@ -156,7 +156,7 @@ class SessionSettings:
     ] = 1.5
     """When a worker has sent no heartbeat for this long, other replicas take over as the primaries of its shards."""
 
-    def for_worker(self, is_stateless: bool) -> "SessionSettings":
+    def for_worker(self, is_stateless: bool) -> SessionSettings:
         """Return the timers for one kind of worker.
 
         Nothing fails over from a stateless worker, and its tasks have their own leases. Such workers make up most of a

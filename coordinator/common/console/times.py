@@ -41,7 +41,7 @@ class TimeParameter(MomentType):
             return now_unix_ms() - 1_000 * ago_s
         try:
             moment = datetime.fromisoformat(text).astimezone(UTC)
-        except (ValueError, OverflowError, OSError):
+        except ValueError, OverflowError, OSError:
             self.fail(
                 f'{text!r} is not a valid time; use "2026-11-23 19:55:47+00:00", "2026-11-23 19:55" (local), or an '
                 'age: "90s", "2h30m", "1d"',

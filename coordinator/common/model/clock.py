@@ -6,7 +6,6 @@ system suspend; otherwise a lease would still look valid after a resume, long af
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -45,13 +44,9 @@ def format_offset(offset_s: float) -> str:
 
 _CLOCK_BOOTTIME: int | None = getattr(time, "CLOCK_BOOTTIME", None)
 """The Linux monotonic clock that keeps running during suspend; None on other platforms."""
-_fallback_s = time.perf_counter if sys.platform == "win32" else time.monotonic
-"""Before Python 3.13, `time.monotonic` on Windows advances in steps of 15.6 ms. `perf_counter` is precise there, is the
-same in all processes, and includes suspend."""
-
 
 monotonic_s: Callable[[], float] = (
-    _fallback_s if _CLOCK_BOOTTIME is None else partial(time.clock_gettime, _CLOCK_BOOTTIME)
+    time.monotonic if _CLOCK_BOOTTIME is None else partial(time.clock_gettime, _CLOCK_BOOTTIME)
 )
 """Return monotonic seconds, including time in suspend where the platform supports it."""
 

@@ -92,7 +92,6 @@ _CODED_GAP = rf"""(?mx)
     (?<= (?<!{_SPACE}) (?={_CODE_IN_GAP}) . ) {_SPACE}*+
 """
 
-# No group has a possessive quantifier, because those match too much before Python 3.11.5.
 _JSON_PIECE = r'(?s)("(?:[^"\\]++|\\.)*"?|[^" \t\r\n]+)'
 """A string, or anything else but the white space between values."""
 _VALID_STRING = r'"(?:[^"\\\x00-\x1f]++|\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})*"'

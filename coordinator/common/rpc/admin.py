@@ -521,7 +521,7 @@ class AsyncAdminClient(Namespace):
         kind: str = "",
         since_ms: int = 0,
         until_ms: int = 0,
-    ) -> AsyncGenerator[records.Event, None]:
+    ) -> AsyncGenerator[records.Event]:
         """Yield events from the cluster's event log, oldest first.
 
         Args:
@@ -565,7 +565,7 @@ class AsyncAdminClient(Namespace):
 
     async def _read_events(
         self, link: MasterLink, request: cluster_pb2.StreamEventsRequest
-    ) -> AsyncGenerator[cluster_pb2.StreamEventsResponse, None]:
+    ) -> AsyncGenerator[cluster_pb2.StreamEventsResponse]:
         timeout_s = None if request.follow else self._masters.timeout_s
         stream = link.cluster.StreamEvents(request, timeout=timeout_s)
         try:
@@ -575,7 +575,7 @@ class AsyncAdminClient(Namespace):
         finally:
             stream.cancel()
 
-    async def backup(self) -> AsyncGenerator[records.BackupResponse, None]:
+    async def backup(self) -> AsyncGenerator[records.BackupResponse]:
         """Yield the masters' state as the parts of a backup file. The first part holds the metadata.
 
         A backup cannot be resumed: start again after any exception.

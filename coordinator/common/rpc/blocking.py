@@ -43,12 +43,12 @@ def blocking(
 
 
 def blocking_iterator(
-    method: Callable[Concatenate[Wrapped, P], AsyncGenerator[Result, None]],
-) -> Callable[Concatenate[Blocking[Wrapped], P], Generator[Result, None, None]]:
+    method: Callable[Concatenate[Wrapped, P], AsyncGenerator[Result]],
+) -> Callable[Concatenate[Blocking[Wrapped], P], Generator[Result]]:
     """Convert an async generator method to a generator method."""
 
     @wraps(method)
-    def call(self: Blocking[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> Generator[Result, None, None]:
+    def call(self: Blocking[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> Generator[Result]:
         return self._loop.iterate(method(self._wrapped, *args, **kwargs))
 
     return call

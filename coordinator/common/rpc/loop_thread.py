@@ -106,7 +106,7 @@ class LoopThread:
                 loop.call_soon_threadsafe(loop.call_soon, drop)
             raise
 
-    def iterate(self, items: AsyncGenerator[Result, None]) -> Generator[Result, None, None]:
+    def iterate(self, items: AsyncGenerator[Result]) -> Generator[Result]:
         """Run an async generator on the loop and yield its items."""
         # After Ctrl-C, the pending step must finish cancelling before the generator can be closed.
         lock = asyncio.Lock()

@@ -46,7 +46,7 @@ TRIM_INTERVAL_S = 20.0
 P = ParamSpec("P")
 R = TypeVar("R")
 
-_IS_INCREMENTAL = (3, 14, 0) <= sys.version_info < (3, 14, 5)
+_IS_INCREMENTAL = sys.version_info < (3, 14, 5)
 _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None
 
 

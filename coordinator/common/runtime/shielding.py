@@ -1,6 +1,6 @@
 """Wait for shared work without cancelling it.
 
-Since Python 3.14, `asyncio.shield` logs an error if the work fails after a waiter has left. Here that is routine: a
+`asyncio.shield` logs an error if the work fails after a waiter has left. Here that is routine: a
 caller times out, its write then fails with the failover, and the write's owner handles the failure.
 """
 

@@ -78,7 +78,7 @@ async def accept_forever(
                 if accepted == batch_size:
                     break
                 connection, remote = listener.accept()
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             pass
         except OSError as error:
             if error.errno == errno.EINVAL:

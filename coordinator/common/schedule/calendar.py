@@ -54,7 +54,7 @@ class CronCalendar:
         try:
             local = datetime.fromtimestamp(after_s, self.zone)
             return self._next_interval(local, after_s) if self.is_interval else self._next_fixed_time(local, after_s)
-        except (OverflowError, ValueError, OSError):
+        except OverflowError, ValueError, OSError:
             return None  # The calendar ends with the year 9999.
 
     def local_matches(self, first: datetime, end: datetime) -> Iterator[datetime]:

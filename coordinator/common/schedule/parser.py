@@ -194,7 +194,7 @@ def zone_error(name: str) -> str | None:
     """Return why a time zone name is invalid, as a phrase to print after the name, or None if it is valid."""
     try:
         ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         return 'is not an IANA time zone; use one like "Europe/Berlin", or "UTC"'
     return None
 
@@ -235,7 +235,7 @@ def _time_s(text: str, zone: ZoneInfo) -> int:
     try:
         moment = datetime.fromisoformat(text)
         return math.ceil(moment.replace(tzinfo=moment.tzinfo or zone).astimezone(UTC).timestamp())
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ValueError('has no valid time after @at; use "@at 2027-01-05T10:00:00Z"') from None
 
 

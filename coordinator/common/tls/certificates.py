@@ -325,7 +325,7 @@ def is_issued_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
     """Return whether a certificate has a valid signature from the CA."""
     try:
         certificate.verify_directly_issued_by(ca)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return True
 
@@ -420,7 +420,7 @@ def certificate_constraints(certificate: x509.Certificate) -> WorkerConstraints 
 def _uris(certificate: x509.Certificate) -> list[str]:
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (x509.ExtensionNotFound, ValueError):
+    except x509.ExtensionNotFound, ValueError:
         return []
     return names.get_values_for_type(x509.UniformResourceIdentifier)
 
@@ -428,7 +428,7 @@ def _uris(certificate: x509.Certificate) -> list[str]:
 def _is_ca(certificate: x509.Certificate) -> bool:
     try:
         return certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
-    except (x509.ExtensionNotFound, ValueError):
+    except x509.ExtensionNotFound, ValueError:
         return False
 
 
@@ -521,7 +521,7 @@ def _load_key(key_path: Path) -> ec.EllipticCurvePrivateKey:
         raise ConfigError([f"{key_path}: no such key; issue certificates on the machine that has the CA key"]) from None
     except OSError as error:
         raise ConfigError([f"{key_path}: cannot be read: {error.strerror}"]) from None
-    except (TypeError, ValueError):  # TypeError: the key is encrypted.
+    except TypeError, ValueError:  # TypeError: the key is encrypted.
         raise ConfigError([f"{key_path}: not a private key in PEM format"]) from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ConfigError([f"{key_path}: not an elliptic-curve key; use the key from `clusterctl certs init`"])

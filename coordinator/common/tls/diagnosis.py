@@ -24,7 +24,7 @@ def tls_problem(address: str, credentials: Credentials | None, role: Role = Role
     try:
         with socket.create_connection((host.strip("[]"), int(port)), PROBE_TIMEOUT_S) as connection:
             return _handshake_problem(connection, credentials, role)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 

@@ -44,7 +44,7 @@ class AsyncBlobsClient(Namespace):
         await store.set_name(name, reference := await transfer.upload(store, source))
         return BlobInfo(name, reference.size_bytes)
 
-    async def stream(self, user: str, name: str) -> AsyncGenerator[bytes, None]:
+    async def stream(self, user: str, name: str) -> AsyncGenerator[bytes]:
         """Yield a blob's content in pieces.
 
         Args:
@@ -98,7 +98,7 @@ class AsyncBlobsClient(Namespace):
         page = await self._of(user).call("ListStoredBlobs", blob_pb2.ListStoredBlobsRequest())
         return BlobUsage(page.used_bytes, page.bytes_max)
 
-    async def stored(self, user: str) -> AsyncGenerator[Reference, None]:
+    async def stored(self, user: str) -> AsyncGenerator[Reference]:
         """Yield all complete blobs of a user: named ones, large values, and those that await collection.
 
         Args:

@@ -11,13 +11,13 @@ import hashlib
 import threading
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable, Iterator
+from compression import zstd
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, contextmanager
 from functools import partial
 from typing import IO, Any, Protocol, TypeAlias, TypeVar
 
 from coordinator.common.model.errors import CorruptData, InvalidRequest
-from coordinator.common.runtime.compression import zstd
 from coordinator.features.blobs.reference import (
     PART_BYTES,
     ROW_INLINE_BYTES_MAX,
@@ -112,7 +112,7 @@ async def drain(source: Source) -> None:
 
 async def download(
     store: BlobStore, reference: Reference, indexes: Iterable[int] | None = None
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Yield a blob's content, or some of its parts. Raises CorruptData, or Refused if it no longer exists."""
 
     async def read(index: int) -> bytes:
@@ -162,7 +162,7 @@ def _compress(part: bytes) -> bytes:
     return zstd.compress(part, options={parameter.compression_level: 1, parameter.checksum_flag: 1})
 
 
-async def _parts(source: Source) -> AsyncGenerator[bytes, None]:
+async def _parts(source: Source) -> AsyncGenerator[bytes]:
     buffer = bytearray()
     async with aclosing(_pieces(source)) as pieces:
         async for piece in pieces:
@@ -179,7 +179,7 @@ async def _parts(source: Source) -> AsyncGenerator[bytes, None]:
         yield bytes(buffer)
 
 
-async def _pieces(source: Any) -> AsyncGenerator[object, None]:
+async def _pieces(source: Any) -> AsyncGenerator[object]:
     if isinstance(source, bytes | bytearray | memoryview):
         yield source
     elif isinstance(source, AsyncIterable):

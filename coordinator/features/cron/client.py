@@ -172,7 +172,7 @@ class AsyncCronClient(Namespace):
 
     async def logs(
         self, job_id: str, scheduled_at_unix_ms: int, *, attempt: int = 0, follow: bool = False
-    ) -> AsyncGenerator[records.ReadOutputResponse, None]:
+    ) -> AsyncGenerator[records.ReadOutputResponse]:
         """Yield a launch's output from the worker that ran it. A gap in `offset_bytes` marks discarded output.
 
         Args:

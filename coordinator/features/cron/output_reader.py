@@ -41,7 +41,7 @@ class RunOutputReader:
         self._find_address = find_address
         self._timeout_s = timeout_s
 
-    async def read(self, attempt: int, *, follow: bool) -> AsyncGenerator[records.ReadOutputResponse, None]:
+    async def read(self, attempt: int, *, follow: bool) -> AsyncGenerator[records.ReadOutputResponse]:
         """Yield an attempt's output (0 means the latest), with `follow` until it ends. Raises CoordinatorError."""
         launch = await self._wait_assigned(attempt, follow=follow)
         is_latest, attempt = not attempt, attempt or launch.attempt
@@ -91,7 +91,7 @@ class RunOutputReader:
 
     async def _stream_attempt(
         self, worker_id: str, request: launch_pb2.ReadOutputRequest
-    ) -> AsyncGenerator[records.ReadOutputResponse, None]:
+    ) -> AsyncGenerator[records.ReadOutputResponse]:
         address = await self._find_address(worker_id)
         try:
             link = await self._links.connect(address, self._timeout_s)

@@ -76,7 +76,7 @@ class LedgerRouter:
         reservation_id = (f"{request.instance}/" if request.grant else "") + secrets.token_hex(12)
         try:
             return await self.apply(QuotaOperation(reservation_id=reservation_id, reserve=request))
-        except (asyncio.CancelledError, CoordinatorError):
+        except asyncio.CancelledError, CoordinatorError:
             self.settle_soon(reservation_id, {})
             raise
 

@@ -151,7 +151,7 @@ def _is_schema(text: str) -> bool:
     """Return whether a schema is empty or a JSON object with valid `$defs`. Anything else would break every gateway."""
     try:
         schema = json.loads(text or "{}")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return isinstance(schema, dict) and isinstance(schema.get("$defs", {}), dict)
 

@@ -42,5 +42,5 @@ class Child(NamedTuple):
             for text in (child.name, child.key, child.user or "-"):
                 check_key(text)
             return None if child.user.startswith(SYSTEM_PREFIX) or type(child.is_detached) is not bool else child
-        except (InvalidRequest, ValueError, TypeError, AttributeError, RecursionError):
+        except InvalidRequest, ValueError, TypeError, AttributeError, RecursionError:
             return None

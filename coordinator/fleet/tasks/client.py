@@ -142,7 +142,7 @@ class AsyncTaskHandle(Generic[Returned_co]):
 
     async def stream(
         self, timeout_s: float | None = None, *, on_waiting: OnWaiting = _log.warning
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Yield the values passed to `ctx.emit` until the task finishes.
 
         A retry does not repeat output. If it or a crash makes values void that were already yielded, such as half of an
@@ -177,7 +177,7 @@ class AsyncTaskHandle(Generic[Returned_co]):
                     router.task_result(response.task)
                     return
 
-    async def steps(self) -> AsyncGenerator[Step, None]:
+    async def steps(self) -> AsyncGenerator[Step]:
         """Yield the steps recorded so far, in all attempts and pipeline stages."""
         async with aclosing(self._router.journal(self.id, "steps")) as pages:
             async for stage, entries in pages:
@@ -187,7 +187,7 @@ class AsyncTaskHandle(Generic[Returned_co]):
                         entry.value = await load_value(blobs, entry.value)
                     yield Step.from_entry(stage, entry)
 
-    async def logs(self, follow: bool = False) -> AsyncGenerator[LogLine, None]:
+    async def logs(self, follow: bool = False) -> AsyncGenerator[LogLine]:
         """Yield the log of all attempts and pipeline stages.
 
         Args:
@@ -248,7 +248,7 @@ class AsyncTaskHandle(Generic[Returned_co]):
         return task
 
     @asynccontextmanager
-    async def _time_limit(self, timeout_s: float | None, started_s: float) -> AsyncGenerator[None, None]:
+    async def _time_limit(self, timeout_s: float | None, started_s: float) -> AsyncGenerator[None]:
         try:
             async with asyncio.timeout_at(None if timeout_s is None else started_s + timeout_s):
                 yield

@@ -198,7 +198,7 @@ def _first_missing(whole: Any, part: Any) -> str:
         found = (_first_missing(each, part[key]) if key in part else str(key) for key, each in whole.items())
         return next(filter(None, found), "")
     if isinstance(whole, list | tuple) and isinstance(part, list | tuple):
-        return next(filter(None, map(_first_missing, whole, part)), "")
+        return next(filter(None, map(_first_missing, whole, part, strict=False)), "")
     return ""
 
 

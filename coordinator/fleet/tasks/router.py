@@ -366,7 +366,7 @@ class TaskRouter:
             try:
                 with translate_rpc_errors(link.address):
                     return await link.tasks.SubmitTasks(request, timeout=timeout_s)
-            except (errors.IndefiniteError, asyncio.CancelledError):
+            except errors.IndefiniteError, asyncio.CancelledError:
                 for item in batch:
                     item.may_be_applied = True
                 raise
@@ -413,7 +413,7 @@ class TaskRouter:
 
     async def journal(
         self, task_id: str, log: str, after: tuple[int, int] = (0, 0), *, follow: bool = False
-    ) -> AsyncGenerator[tuple[int, list[task_pb2.JournalEntry]], None]:
+    ) -> AsyncGenerator[tuple[int, list[task_pb2.JournalEntry]]]:
         """Yield the "steps" or "lines" of all stages as (stage, page), without internal entries. Raises TaskNotFound.
 
         Args:
@@ -480,7 +480,7 @@ class TaskRouter:
 
     async def stream(
         self, task_id: str, after: task_pb2.TaskOutput | None = None
-    ) -> AsyncGenerator[task_pb2.TaskUpdate, None]:
+    ) -> AsyncGenerator[task_pb2.TaskUpdate]:
         """Yield a task's output after the given position. The last update has the final record."""
         follow = _Follow(
             self, model.task_hash(task_id), TaskSubscription(id=task_id, after=after or task_pb2.TaskOutput())
@@ -492,7 +492,7 @@ class TaskRouter:
         finally:
             follow.close()
 
-    async def follow_thread(self, cursor: task_pb2.ThreadCursor) -> AsyncGenerator[task_pb2.TaskUpdate, None]:
+    async def follow_thread(self, cursor: task_pb2.ThreadCursor) -> AsyncGenerator[task_pb2.TaskUpdate]:
         """Yield a thread's events after a position, and its drafts. Raises Refused once it is deleted."""
         follow = _Follow(self, key_hash(cursor.user), TaskSubscription(thread=cursor))
         try:

@@ -27,7 +27,7 @@ def compile_schema(schema: str, may_backtrack: bool) -> Callable[[Any], None] | 
         validator = jsonschema_rs.validator_for(
             json.loads(schema), retriever=_reject_reference, pattern_options=patterns
         )
-    except (ValueError, RecursionError, jsonschema_rs.ReferencingError):
+    except ValueError, RecursionError, jsonschema_rs.ReferencingError:
         return None
     return validator.validate
 

@@ -75,7 +75,7 @@ class CatalogService(CatalogServiceServicer):
             state.lossy_recoveries,
             *(table.of(state) for table in tables),
         )
-        if not all(map(operator.is_, sources, self._sources)):
+        if not all(map(operator.is_, sources, self._sources, strict=False)):
             # The version is a Raft index at which this catalog was current, so it is comparable between masters.
             self._response = catalog_pb2.GetCatalogResponse(catalog=catalog.build_catalog(state), version=state.index)
             self._definitions = copy(self._response.catalog)

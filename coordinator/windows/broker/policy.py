@@ -126,7 +126,7 @@ class BrokerPolicy(_Model):
                 command = self.commands.get(request.target)
                 if command is None or len(command.parameters) != len(request.arguments):
                     return False
-                return all(map(re.fullmatch, command.parameters, request.arguments))
+                return all(map(re.fullmatch, command.parameters, request.arguments, strict=False))
             case "control_device":
                 device = self.devices.get(request.target)
                 return device is not None and len(request.data) <= device.input_bytes_max

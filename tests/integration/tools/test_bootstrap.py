@@ -193,7 +193,7 @@ def test_missing_python_gives_a_one_line_error(tmp_path: Path) -> None:
     )
     assert done.returncode == 1
     assert done.stderr.count("\n") == 1
-    assert "needs Python 3.11 to 3.14" in done.stderr
+    assert "needs Python 3.14 or 3.15" in done.stderr
 
 
 def choose_python(directory: Path, pythons: dict[str, str], tool: str = "quickstart", **variables: str) -> str:
@@ -212,29 +212,30 @@ def choose_python(directory: Path, pythons: dict[str, str], tool: str = "quickst
     "fault",
     [
         pytest.param("sys.exit(127)", id="dead shim"),
+        pytest.param("sys.version_info = (3, 13, 0)", id="too old"),
         pytest.param("sys.version_info = (3, 99, 0)", id="too new"),
         pytest.param("sys.modules.update(pip=None, ensurepip=None)", id="no pip"),
         pytest.param("sys.modules.update(_sqlite3=None)", id="no sqlite"),
     ],
 )
-def test_the_newest_python_that_works_is_chosen(tmp_path: Path, fault: str) -> None:
-    """A newer version goes before the system's default, unless it is broken."""
-    assert choose_python(tmp_path, {"python3": "pass", "python3.13": "pass", "python3.14": fault}) == "python3.13"
+def test_the_first_python_that_works_is_chosen(tmp_path: Path, fault: str) -> None:
+    """A supported version goes before the system's default, unless it is broken."""
+    assert choose_python(tmp_path, {"python3": "pass", "python3.15": "pass", "python3.14": fault}) == "python3.15"
 
 
 def test_a_named_python_is_used(tmp_path: Path) -> None:
-    """PYTHON goes before a newer version."""
+    """PYTHON goes before the preferred version."""
     assert choose_python(tmp_path, {"mine": "pass", "python3.14": "pass"}, PYTHON="mine") == "mine"
 
 
 def test_install_keeps_to_the_active_environment(tmp_path: Path) -> None:
-    """A newer Python further down the PATH is outside that environment."""
+    """The preferred Python further down the PATH is outside that environment."""
     assert choose_python(tmp_path, {"python3": "pass", "python3.14": "pass"}, "install") == "python3"
 
 
 @pytest.mark.parametrize("tool", ["quickstart", "clusterctl", "node-join", "node-leave"])
 def test_a_launcher_uses_the_active_installation(tmp_path: Path, tool: str) -> None:
-    """It installs nothing, although the newest Python on the PATH is another one, which lacks the package."""
+    """It installs nothing, although the preferred Python on the PATH is another one, which lacks the package."""
     bare_environment(ROOT, tmp_path / "other", develop=False)
     (tmp_path / "python3.14").write_text(f'#!/bin/sh\nexec {environments.python_of(tmp_path / "other")} "$@"\n')
     (tmp_path / "python3.14").chmod(0o755)

@@ -191,7 +191,7 @@ class Hosted:
         if self.queue and self._is_busy and rng.random() < 0.5:
             try:
                 perform(self.store, self.queue[0])
-            except (CoordinatorError, KeyError):
+            except CoordinatorError, KeyError:
                 pass
         self.store.crash(rng)
 

@@ -277,7 +277,7 @@ class ThreadWorld(World):
             send = partial(Worker.with_task, task_id=approval.turn, action=partial(Owner.signal, signal=signal))
             try:
                 await self._ask(key_hash(user), send)
-            except (errors.Refused, errors.TaskFinished):
+            except errors.Refused, errors.TaskFinished:
                 self.oracle.seen["late answer"] += 1
             else:
                 self.oracle.answers[approval.turn] = True

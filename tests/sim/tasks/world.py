@@ -195,7 +195,7 @@ class World(Kernel):
     async def _change(self, task_id: str, action: Callable[..., None]) -> None:
         try:
             await self._ask(model.task_hash(task_id), lambda worker: worker.with_task(task_id, action))
-        except (errors.TaskNotFound, errors.TaskFinished):
+        except errors.TaskNotFound, errors.TaskFinished:
             known = self.oracle.unfinished.get(task_id)
             assert not known or known.script.user == ERASED, f"{task_id} was reported as gone"
 

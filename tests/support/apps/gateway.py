@@ -10,7 +10,7 @@ app = App()
 
 
 class Tree(BaseModel):
-    children: list["Tree"] = []
+    children: list[Tree] = []
 
 
 class Address(BaseModel):

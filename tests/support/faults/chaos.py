@@ -147,7 +147,7 @@ class Clients:
                         try:
                             await stream.write(session_pb2.OpenRequest(hello=hello))
                             answer: Any = await stream.read()
-                        except (aio.AioRpcError, asyncio.InvalidStateError):
+                        except aio.AioRpcError, asyncio.InvalidStateError:
                             continue
                         if answer is not aio.EOF and answer.HasField("welcome"):
                             return

@@ -43,7 +43,6 @@ secrets.token_bytes = lambda size=None: {key!r} if size == 32 else random_bytes(
 def extract_data(frozen: Path, directory: Path) -> None:
     """Put the daemons' frozen data directories into `directory`/data."""
     with tarfile.open(frozen / "data.tar.gz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 added it.
         archive.extractall(directory)
 
 

@@ -113,7 +113,7 @@ class HttpClient:
         # Offer what browsers do. A machine may prefer P-384, which costs the server over five times as much.
         try:
             self._tls.set_ecdh_curve("X25519")
-        except (ValueError, ssl.SSLError):  # An older Python cannot name it. P-256 costs about the same.
+        except ValueError, ssl.SSLError:  # An older Python cannot name it. P-256 costs about the same.
             self._tls.set_ecdh_curve("prime256v1")
 
     async def run(self, turn: Turn) -> None:
@@ -187,7 +187,7 @@ async def run_over_grpc(cluster: AsyncClusterClient, turn: Turn) -> None:
     try:
         try:
             outcome = await calls.post(turn.task, uuid4().hex, turn.message)
-        except (Overloaded, QueueFull):
+        except Overloaded, QueueFull:
             turn.refusals += 1
             turn.is_refused = True
             return

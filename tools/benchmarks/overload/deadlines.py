@@ -37,7 +37,7 @@ class _Tasks:
                 await handle.result()
         except WouldMissDeadline:
             self.others["refused"] += 1
-        except (TimeoutError, TaskExpired):
+        except TimeoutError, TaskExpired:
             self.others["late"] += 1
         except CoordinatorError as error:
             report.own_failures.append(repr(error))

@@ -192,5 +192,5 @@ def _table_text(tokens: Iterator[Token]) -> str:
             cell.write_inline(token)
             rows[-1].append(cell.text.replace("\n", "  "))  # A row has only one line.
     widths = [min(max(map(len, column)), COLUMN_CHARS_MAX) for column in zip(*rows, strict=True)]
-    lines = [" | ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    lines = [" | ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in rows]
     return "\n".join(lines)

@@ -39,5 +39,5 @@ class Seal:
         padding = "=" * (-len(sealed) % 4)
         try:
             return msgspec.json.decode(self._fernet.decrypt(sealed + padding, age_s_max), type=kind)
-        except (InvalidToken, ValueError, msgspec.DecodeError):
+        except InvalidToken, ValueError, msgspec.DecodeError:
             raise Forbidden(f"the call's {self._purpose} is invalid or has expired") from None

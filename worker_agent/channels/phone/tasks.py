@@ -288,7 +288,7 @@ async def _tell(ctx: Context, waiter: Waiter | None, *, is_on_line: bool) -> boo
         return False
     try:
         await ctx.signal(waiter.task_id, waiter.signal, is_on_line)
-    except (TaskFinished, TaskNotFound):
+    except TaskFinished, TaskNotFound:
         return False
     return True
 

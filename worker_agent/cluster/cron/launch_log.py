@@ -218,7 +218,7 @@ class LaunchLog:
                 if not isinstance(change, Begin):
                     self._entries[change.token]  # A record without a preceding Begin is corruption.
                 self._apply(change)
-            except (ValueError, KeyError, TypeError, DecodeError, binascii.Error):
+            except ValueError, KeyError, TypeError, DecodeError, binascii.Error:
                 raise CorruptData(
                     f"{self._path}, line {number}, cannot be read; the disk may be failing. Move the file away"
                     " only if it is acceptable that recent launches may run twice"

@@ -278,7 +278,7 @@ class LaunchOutputs:
         live = {key.attempt for key in self._live if key[:2] == (job_id, scheduled_at_ms)}
         return live | self._attempts.get((job_id, scheduled_at_ms), set())
 
-    async def read(self, key: LaunchKey, offset: int, *, follow: bool) -> AsyncGenerator[Chunk, None]:
+    async def read(self, key: LaunchKey, offset: int, *, follow: bool) -> AsyncGenerator[Chunk]:
         """Yield stored output from `offset`. With `follow`, continue until the run ends. Raises OSError."""
         path = self._directory / key.file_name
         while not self._is_closed:

@@ -92,7 +92,7 @@ def takes_context(function: Callable[..., Any]) -> bool:
     """Return whether the callable has exactly one required positional parameter."""
     try:
         signature = inspect.signature(function)
-    except (TypeError, ValueError):  # Some C callables have no signature.
+    except TypeError, ValueError:  # Some C callables have no signature.
         return False
     positional = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
     required = [it for it in signature.parameters.values() if it.kind in positional and it.default is it.empty]

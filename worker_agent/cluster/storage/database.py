@@ -261,7 +261,7 @@ def has_space_for_copy(path: Path) -> bool:
     """Return whether the disk has space for a second copy of the store, as a split or merge requires."""
     try:
         require_space(path, path.stat().st_size)
-    except (OSError, StoreFull):
+    except OSError, StoreFull:
         return False
     return True
 
@@ -423,7 +423,7 @@ class DatabaseWriter:
                 self.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         except SyncFailed as error:
             self._failure = error
-        except (StoreFull, OSError):
+        except StoreFull, OSError:
             pass  # The WAL is intact, and the next checkpoint retries.
 
     def shrink(self) -> None:

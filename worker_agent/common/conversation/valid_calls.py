@@ -62,7 +62,7 @@ def valid_arguments(arguments: str) -> str:
         return "{}"
     try:
         value = _STRICT_JSON.decode(arguments)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         value = None
     if isinstance(value, dict):
         return arguments

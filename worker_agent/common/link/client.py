@@ -175,7 +175,7 @@ class Links:
                 await self._open(link, detour or await self.find_peer_port(address))
                 await has_ended.wait()
             return not link.is_closed
-        except (OSError, CoordinatorError):
+        except OSError, CoordinatorError:
             return False
         finally:
             link.abort()

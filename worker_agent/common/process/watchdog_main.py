@@ -206,7 +206,7 @@ def send(member: ProcessRef, signum: int) -> None:
             descriptor = os.pidfd_open(member[0])
         except ProcessLookupError:
             return
-        except (OSError, AttributeError):  # An old kernel, a sandbox, or a Python that was built without the call.
+        except OSError, AttributeError:  # An old kernel, a sandbox, or a Python that was built without the call.
             if _read_stat(member[0])[2] == member[1]:
                 os.kill(member[0], signum)
             return

@@ -219,7 +219,7 @@ class RuntimeChannel(FrameProtocol):
         try:
             try:
                 body = _encode(value)
-            except (UnicodeError, OverflowError):  # MessagePack has no lone surrogates or huge integers.
+            except UnicodeError, OverflowError:  # MessagePack has no lone surrogates or huge integers.
                 body = json.dumps(msgspec.to_builtins(value, enc_hook=_as_builtin)).encode()
                 is_json = True
         except (TypeError, ValueError, RecursionError) as error:

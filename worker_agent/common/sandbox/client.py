@@ -188,7 +188,7 @@ class SandboxClient:
             number, value = map(int, data.split())
         except BlockingIOError:
             return
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._disconnect()
             return
         for descriptor in received:  # The answer is a socket, not an exit status.

@@ -43,7 +43,7 @@ async def open_tunnel(proxy: SplitResult, address: Address, port: int) -> Stream
         writer.write(f"{request}\r\n".encode())
         try:
             status = (await reader.readuntil(b"\r\n\r\n")).splitlines()[0]
-        except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+        except asyncio.IncompleteReadError, asyncio.LimitOverrunError:
             status = b""
         if not re.match(rb"HTTP/1\.\d 2", status):
             raise ConnectionError(f"the proxy {proxy.hostname} replied {status[:100]!r} to CONNECT {target}")

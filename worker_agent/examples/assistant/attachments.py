@@ -77,5 +77,5 @@ async def _exists(workspace: Workspace, path: str) -> bool:
     directory, _, name = path.rpartition("/")
     try:
         return any(each.name == name for each in await workspace.list(directory))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False

@@ -144,7 +144,7 @@ def in_words(cron: str) -> str:
     """Explain a cron expression, so that the user knows how often it would run before they approve it."""
     try:
         return CronSim(cron, datetime.now(UTC)).explain()
-    except (CronSimError, ValueError, AssertionError):
+    except CronSimError, ValueError, AssertionError:
         if cron.startswith(("@", "CRON_TZ=", "TZ=")):  # Such as @daily. ctx.schedule checks these.
             return cron
         raise UserFacingError(f'{cron!r} is no cron expression, such as "30 7 * * MON-FRI".') from None

@@ -101,7 +101,7 @@ async def set_clock(
     """Set the user's IANA time zone, and perhaps the hours in which only reminders may disturb them."""
     try:
         zone = ZoneInfo(timezone)
-    except (LookupError, ValueError, OSError):
+    except LookupError, ValueError, OSError:
         raise UserFacingError(f"{timezone!r} is no IANA time zone, such as Europe/Oslo.") from None
     old = await agenda.read_clock(ctx)
     clock = agenda.Clock(

@@ -191,7 +191,7 @@ async def decide(
     step = partial(Adapter(ctx).step, "request approval", role="bookkeeping")
     opened = [await step([run, *call], partial(open_request, call)) for call in calls]
     with idle(ctx):
-        decisions = await together(map(ask, calls, opened))
+        decisions = await together(map(ask, calls, opened, strict=False))
     if turn:  # An approved call is about to run, and may be cut off.
         await turn.report({call_id: denial or OUTCOME_UNKNOWN for call_id, denial in zip(ids, decisions, strict=True)})
     if all(decisions):

@@ -18,8 +18,8 @@ stored like a step's result. A container that was changed in place is refilled, 
 
 from __future__ import annotations
 
+import annotationlib
 import dataclasses
-import inspect
 import math
 import sys
 from collections import deque
@@ -145,11 +145,8 @@ def _declared_names(kind: type) -> frozenset[str]:
 
 
 def _annotations(kind: type) -> dict[str, Any]:
-    if sys.version_info >= (3, 14):  # It evaluates them now, and they may name what only a type checker imports.
-        import annotationlib
-
-        return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
-    return inspect.get_annotations(kind)
+    # They may name what only a type checker imports.
+    return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
 
 
 def changed_slots(before: Snapshot, after: Snapshot) -> dict[Slot, bool]:
@@ -195,7 +192,7 @@ def describe(root: object, slots: dict[Slot, bool]) -> tuple[list[Change], list[
             continue
         try:
             changes.append([slot, is_in_place, _store([value], _list_hint(root, slot))])
-        except (TypeError, ValueError, pydantic.PydanticUserError):
+        except TypeError, ValueError, pydantic.PydanticUserError:
             if not any(each.startswith("_") for each in slot):
                 refused.append(slot)
     return changes, refused

@@ -95,11 +95,11 @@ class StreamedRun:
             raise AttributeError(f"the run has no {name} yet; read its stream_events() first")
         return getattr(self._result, name)
 
-    def stream_events(self) -> AsyncGenerator[agents.StreamEvent, None]:
+    def stream_events(self) -> AsyncGenerator[agents.StreamEvent]:
         """Run the agent, and yield its events as they happen. A replay yields them again."""
         return self._events(stream=False, has_reader=True)
 
-    async def _events(self, *, stream: bool | None, has_reader: bool) -> AsyncGenerator[agents.StreamEvent, None]:
+    async def _events(self, *, stream: bool | None, has_reader: bool) -> AsyncGenerator[agents.StreamEvent]:
         config = self._checked_config()
         current = RunnerCall(self._ctx, config=config, context=self._options.get("context"), has_reader=has_reader)
         items = to_jsonable_python(agents.ItemHelpers.input_to_new_input_list(self._input))

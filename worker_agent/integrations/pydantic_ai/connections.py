@@ -129,7 +129,7 @@ class _ServerTools(AbstractToolset[Any]):
             async with self._session() as session:
                 own_tool = await session.get_tool_for_tool_def(definition, ctx)
                 return await session.call_tool(definition.name, tool_args, ctx, own_tool)
-        except (ModelRetry, ToolFailed, NotConnected):
+        except ModelRetry, ToolFailed, NotConnected:
             raise
         except Exception as error:  # A retry of the task could repeat the call's effect.
             current_context().log.warning("tool %s of %s failed: %s", name, self._connection.name, error)

@@ -36,5 +36,5 @@ class Cipher:
             return None
         try:
             return self._cipher.decrypt(data[:_NONCE_BYTES], data[_NONCE_BYTES:], key.encode())
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             return None

@@ -71,7 +71,7 @@ def _fits(response_format: Any, recorded: str) -> bool:
         # A field that the schema does not name has been renamed, or belongs to another call's reply.
         closed_schema = {"unevaluatedProperties": False, **schema}
         return jsonschema_rs.is_valid(closed_schema, json.loads(reply["text"]), retriever=_refuse_download)
-    except (LookupError, TypeError, ValueError):  # It has no schema, or the reply is not JSON.
+    except LookupError, TypeError, ValueError:  # It has no schema, or the reply is not JSON.
         return False
 
 

@@ -111,6 +111,6 @@ def _fields(request: Any) -> dict[str, Any] | None:
         return fields | {"stream": None}  # A form's values are text, and "false" would count as true.
     try:
         body = json.loads(request.content)
-    except (ValueError, RuntimeError):  # The second is for a body that is a stream.
+    except ValueError, RuntimeError:  # The second is for a body that is a stream.
         return None
     return body if isinstance(body, dict) else None

@@ -105,5 +105,5 @@ def _call_content(name: str, arguments: str) -> str:
     """
     try:
         return name + json.dumps(json.loads(arguments), sort_keys=True)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return name + arguments

@@ -127,7 +127,7 @@ def _decode_text(part: Message, data: bytes) -> str:
     try:
         charset = codecs.lookup(part.get_content_charset("utf-8")).name
         text = data.decode("utf-8" if charset in _PYTHON_CODECS else charset, "replace")
-    except (LookupError, ValueError):  # Real mail has charsets such as "unknown-8bit".
+    except LookupError, ValueError:  # Real mail has charsets such as "unknown-8bit".
         text = data.decode(errors="replace")
     return text.encode(errors="replace").decode().replace("\r\n", "\n")  # UTF-7 can yield lone surrogates.
 

@@ -9,7 +9,6 @@ asyncio cannot list a task's timeouts, so entering and leaving one are wrapped.
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Collection
 from contextvars import ContextVar
 from functools import cache, wraps
@@ -48,40 +47,6 @@ def track_timeouts() -> None:
     timeout_class: Any = asyncio.Timeout
     timeout_class.__aenter__ = enter_tracked
     timeout_class.__aexit__ = leave_tracked
-    if sys.version_info < (3, 12):
-        _track_wait_for()
-
-
-def _track_wait_for() -> None:
-    """Patch `asyncio.wait_for` to list its timeout in `open_timeouts`, and never to lose a cancellation.
-
-    From Python 3.12 on, neither needs this patch.
-    """
-    wait_for = asyncio.wait_for
-
-    @wraps(wait_for)
-    async def wait_for_tracked(fut: Any, timeout: float | None) -> Any:  # noqa: ASYNC109 - The names are asyncio's.
-        blocks = open_timeouts.get()
-        task = asyncio.current_task()
-        if blocks is None or task is None or timeout is None:
-            return await wait_for(fut, timeout)
-        cancellations = task.cancelling()
-        block = asyncio.timeout(timeout)  # It is never entered, and only holds the deadline.
-        blocks[block] = task
-        try:
-            result = await wait_for(fut, timeout)
-        except Exception as error:
-            if task.cancelling() > cancellations:
-                raise asyncio.CancelledError from error
-            raise
-        finally:
-            del blocks[block]
-        # It has dropped a cancellation that arrived together with the outcome, so a stopped turn would run on.
-        if task.cancelling() > cancellations:
-            raise asyncio.CancelledError
-        return result
-
-    vars(asyncio)["wait_for"] = wait_for_tracked
 
 
 def has_deadline(blocks: Blocks, tasks: Collection[object]) -> bool:

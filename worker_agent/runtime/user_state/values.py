@@ -60,7 +60,7 @@ async def read_value(replay: Replay, runtime: Runtime, key: str, *, default: Any
 def _decode_as(hint: Any, text: str, key: str) -> Any:
     try:
         decode = decoder(hint)
-    except (NameError, TypeError, PydanticUserError):
+    except NameError, TypeError, PydanticUserError:
         raise InvalidRequest(f"cannot read state key {key!r} as {hint!r}; pass a type that pydantic knows") from None
     try:
         value = decode(text)

@@ -197,7 +197,7 @@ class ResultType(NamedTuple):
         """Like `of`, without a cache."""
         try:
             hint = _return_hint(function)
-        except (NameError, AttributeError, TypeError, SyntaxError):
+        except NameError, AttributeError, TypeError, SyntaxError:
             hint = Any
         return cls.annotated(hint)
 

@@ -18,7 +18,7 @@ def is_equal(restored: Any, value: Any) -> bool:
     if restored is value or restored == value:
         return True
     if isinstance(value, list | tuple) and isinstance(restored, list | tuple):
-        return len(restored) == len(value) and all(map(is_equal, restored, value))
+        return len(restored) == len(value) and all(map(is_equal, restored, value, strict=False))
     if isinstance(value, dict) and isinstance(restored, dict):
         return restored.keys() == value.keys() and all(is_equal(restored[key], value[key]) for key in value)
     return type(restored) is type(value) and hasattr(value, "__dict__") and is_equal(vars(restored), vars(value))
@@ -32,10 +32,10 @@ def is_identical(restored: Any, value: Any) -> bool:
     if kind in SCALARS:
         return bool(restored == value)
     if isinstance(value, list | tuple):
-        return len(restored) == len(value) and all(map(is_identical, restored, value))
+        return len(restored) == len(value) and all(map(is_identical, restored, value, strict=False))
     if isinstance(value, dict):
         has_same_keys = _have_same_members(restored, value)
-        return has_same_keys and all(map(is_identical, map(restored.get, value), value.values()))
+        return has_same_keys and all(map(is_identical, map(restored.get, value), value.values(), strict=False))
     if isinstance(value, set | frozenset):
         return _have_same_members(restored, value)
     if isinstance(value, BaseModel):
@@ -56,4 +56,4 @@ def _has_more_than_offset(value: datetime | time) -> bool:
 def _have_same_members(restored: Any, value: Any) -> bool:
     """Compare the members of two sets, or the keys of two dictionaries."""
     members = dict(zip(restored, restored, strict=True))
-    return len(members) == len(value) and all(map(is_identical, map(members.get, value), value))
+    return len(members) == len(value) and all(map(is_identical, map(members.get, value), value, strict=False))

@@ -71,7 +71,7 @@ class CacheVersions:
                 place = _locate(key)
                 row = await self._read_row(place.user, place.key, grant)
                 return _version(row.value, row.version) ^ await self._salt(key, task, grant)
-        except (CoordinatorError, TimeoutError):
+        except CoordinatorError, TimeoutError:
             return None
 
     async def invalidate(self, key: str, task: TaskAssignment, grant: bytes) -> int:

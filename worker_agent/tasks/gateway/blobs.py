@@ -21,7 +21,7 @@ Piece = bytes | Reference
 """Part of a response body: literal bytes, or a reference to a blob whose content is streamed in its place."""
 
 
-async def read_body(request: web.Request) -> AsyncGenerator[bytes, None]:
+async def read_body(request: web.Request) -> AsyncGenerator[bytes]:
     """Yield a request's body. Raises InvalidRequest, or ConnectionError if it is cut off."""
     if request.headers.get("Content-Encoding", "identity") != "identity":
         raise InvalidRequest("the request body has a Content-Encoding; send it uncompressed")
@@ -82,7 +82,7 @@ async def read_arguments(request: web.Request, store: BlobStore) -> str:
 async def _read_or_upload(request: web.Request, store: BlobStore) -> bytes | Reference:
     too_large = PayloadTooLarge(f"the request body exceeds {VALUE_BYTES_MAX} bytes; send less")
 
-    async def limited() -> AsyncGenerator[bytes, None]:
+    async def limited() -> AsyncGenerator[bytes]:
         size_bytes = 0
         async for data in read_body(request):
             size_bytes += len(data)
@@ -90,7 +90,7 @@ async def _read_or_upload(request: web.Request, store: BlobStore) -> bytes | Ref
                 raise too_large
             yield data
 
-    async def whole() -> AsyncGenerator[bytes, None]:
+    async def whole() -> AsyncGenerator[bytes]:
         yield bytes(start).removeprefix(codecs.BOM_UTF8)
         start.clear()
         async for data in body:

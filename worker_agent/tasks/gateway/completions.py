@@ -119,7 +119,7 @@ class ChatRoutes:
             await self._stream(request, reply, turn.include_usage)
         except RepeatedElsewhere:
             raise  # The caller still waits for this turn.
-        except (asyncio.CancelledError, ConnectionError):
+        except asyncio.CancelledError, ConnectionError:
             # A chat client's Stop only closes the connection. With a thread or a key, it can come back for the reply.
             if not turn.has_thread and not has_own_key(request.headers):
                 # After a failed write, the server is about to cancel this handler too.
@@ -295,7 +295,7 @@ class _Reply:
         try:
             async with asyncio.timeout(USAGE_TIMEOUT_S):
                 total, output = map(round, await self._router.total_tokens(self._task_id))
-        except (CoordinatorError, TimeoutError):
+        except CoordinatorError, TimeoutError:
             return None
         return replies.ChatUsage(total - output, output, total)
 

@@ -70,7 +70,7 @@ class ConnectionRoutes:
             received = await self._receive(name, request)
             admit_caller(request, f"connection {name}")
             failure = await self._exchange(name, received)
-        except (InvalidRequest, Refused, TaskNotFound):
+        except InvalidRequest, Refused, TaskNotFound:
             return _notice(_INVALID, status=400)
         except CoordinatorError as error:
             self._log_failure(error)

@@ -265,7 +265,7 @@ class TaskRoutes:
         self,
         request: web.Request,
         method: str,
-        chunks: AsyncGenerator[bytes, None],
+        chunks: AsyncGenerator[bytes],
         encode_error: Callable[[Exception], bytes] = _error_event,
         headers: dict[str, str] | None = None,
     ) -> web.StreamResponse:
@@ -310,7 +310,7 @@ class TaskRoutes:
     ) -> web.StreamResponse:
         large: task_pb2.TaskInfo | None = None
 
-        async def chunks() -> AsyncGenerator[bytes, None]:
+        async def chunks() -> AsyncGenerator[bytes]:
             nonlocal large
             yield opening
             async with aclosing(router.stream(task_id, after)) as updates:

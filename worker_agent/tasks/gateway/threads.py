@@ -169,7 +169,7 @@ class ThreadRoutes:
             raise InvalidRequest(f"invalid Last-Event-ID {last_id[:100]!r}; use the id of the last event received")
         updates = calls.follow(thread, int(last_id) if last_id else query.after)
 
-        async def chunks() -> AsyncGenerator[bytes, None]:
+        async def chunks() -> AsyncGenerator[bytes]:
             yield b": connected\n\n"
             async with aclosing(updates):
                 async for update in updates:

@@ -194,7 +194,7 @@ class WebhookRoutes:
             async with asyncio.timeout(CALL_TIMEOUT_S):
                 process = await self._pick_process()
                 return await process.request(command)
-        except (ChannelClosed, ConfigError):
+        except ChannelClosed, ConfigError:
             raise Unreachable("the app's webhook process is not running; try again") from None
         except TimeoutError:
             raise Unreachable(f"the app's webhook code did not return within {CALL_TIMEOUT_S:g} s") from None

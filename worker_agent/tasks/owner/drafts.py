@@ -69,7 +69,7 @@ class Draft:
             if entry.key.startswith("=") and int(entry.key[1:]) <= self._start:
                 return
             value = _decode(entry.value)
-        except (ValueError, msgspec.DecodeError):  # An instance can send anything.
+        except ValueError, msgspec.DecodeError:  # An instance can send anything.
             return
         text = value if isinstance(value, str) else ""
         reasoning = "" if isinstance(value, str) else value.reasoning

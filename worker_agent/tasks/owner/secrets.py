@@ -153,7 +153,7 @@ class Secrets:
             raise Unreachable(f"{problem}: this worker has not received key {row.key_number}; if that lasts, {advice}")
         try:
             return self._cipher(tenant, row.key_number).decrypt(row.nonce, row.encrypted, name.encode())
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             reason = "it was altered, or comes from another cluster"
             raise Refused(RefusalReason.PRECONDITION, f"{problem}: {reason}; {advice}") from None
 

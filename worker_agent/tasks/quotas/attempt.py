@@ -169,7 +169,7 @@ class AttemptQuotas:
         """Reserve a model call that has been sent. If it exceeds a limit, note that for `allocate`."""
         try:
             return await self._reserve(call, is_forced=False)
-        except (QuotaExceeded, QuotaTooSmall):
+        except QuotaExceeded, QuotaTooSmall:
             self._instance.overdrawn[self._overdraft_key] = structs.replace(call, record=None)
         return await self._reserve_in_turn(call)
 

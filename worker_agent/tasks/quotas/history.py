@@ -46,7 +46,7 @@ class Counts(NamedTuple):
 
     def plus(self, other: Sequence[float]) -> Counts:
         """Return the field-by-field sum. It is rounded, so that adding and then subtracting a call leaves zero."""
-        totals = map(add, self, other)
+        totals = map(add, self, other, strict=False)
         return Counts._make([round(total, USD_DIGITS) if total % 1 else total for total in totals])
 
     def negated(self) -> Counts:

@@ -117,7 +117,7 @@ class InstanceQuotas:
         request.ttl_s = self._ttl_s
         try:
             return self._accept(await self._client.router.reserve(request))
-        except (QuotaExceeded, QuotaTooSmall, GrantExpired):
+        except QuotaExceeded, QuotaTooSmall, GrantExpired:
             raise
         except CoordinatorError as error:
             raise QuotaExceeded(f"the quota ledger is unavailable: {error}") from None

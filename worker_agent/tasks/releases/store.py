@@ -147,7 +147,7 @@ class ReleaseStore:
     def _load_deployment(self, app: str) -> Deployment | None:
         try:
             return decrypt(self._deployment_path.read_bytes(), app=app, key=self._key_path.read_bytes())
-        except (OSError, InvalidTag, ValueError):
+        except OSError, InvalidTag, ValueError:
             return None
 
     def _save_deployment(self, deployment: Deployment) -> None:

@@ -77,7 +77,7 @@ class Issuer:
         if (token := self._verified.get(secret_hash := hash_secret(secret))) is None:
             try:
                 unverified = jwt.decode_complete(secret, options={"verify_signature": False})
-            except (jwt.PyJWTError, ValueError, RecursionError):
+            except jwt.PyJWTError, ValueError, RecursionError:
                 return None
             if "iss" not in unverified["payload"]:
                 return None
@@ -122,7 +122,7 @@ class Issuer:
                     allow_schedules=settings.allow_schedules,
                 )
                 issued_ms, expires_ms = (int(1000 * float(claims[name])) for name in ("iat", "exp"))
-            except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
+            except jwt.InvalidSignatureError, jwt.InvalidAlgorithmError:
                 continue
             except (jwt.PyJWTError, InvalidRequest, TypeError, ValueError, OverflowError) as error:
                 raise Unauthenticated(f"the token is invalid ({str(error)[:200]}); sign in again") from None

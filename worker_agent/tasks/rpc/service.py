@@ -248,7 +248,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
 
     async def StreamTask(
         self, request: task_pb2.StreamTaskRequest, context: Context
-    ) -> AsyncGenerator[task_pb2.StreamTaskResponse, None]:
+    ) -> AsyncGenerator[task_pb2.StreamTaskResponse]:
         await self._callers.identify(caller_of(context), task_pb2.TaskCredential(), "StreamTask")
         async with aclosing(self._router.stream(request.id, request.after)) as updates:
             async for update in updates:

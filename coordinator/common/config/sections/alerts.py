@@ -38,6 +38,6 @@ class AlertSettings:
         """The URLs of the enabled channels, by name."""
         return {channel.name: channel.url for channel in self.channels if channel.url}
 
-    def without_secrets(self) -> "AlertSettings":
+    def without_secrets(self) -> AlertSettings:
         """Return a copy that keeps only the names of the enabled channels."""
         return replace(self, channels=tuple(map(ChannelSettings, self.urls)))

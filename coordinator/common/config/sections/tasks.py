@@ -123,7 +123,7 @@ class TaskSettings:
     sources: tuple[SourceSettings, ...] = ()
 
     @classmethod
-    def of_new_cluster(cls) -> "TaskSettings":
+    def of_new_cluster(cls) -> TaskSettings:
         """Return the defaults with a random hash seed."""
         return cls(hash_seed=secrets.randbits(32))
 

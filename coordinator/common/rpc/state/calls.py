@@ -240,7 +240,7 @@ class StateCalls:
                 left_s = clock.left_s()
                 try:
                     response = await self.watched(call, link, [(message.user, target)])
-                except (Overloaded, TimedOut, Expired):
+                except Overloaded, TimedOut, Expired:
                     worker_window.adapt(math.inf)
                     raise
                 worker_window.adapt(left_s - clock.left_s())

@@ -304,7 +304,7 @@ class HttpListener:
                 await self._budget.wait()
             connection.is_prompt = False
             return await handler(request)
-        except (web.HTTPException, ConnectionError):
+        except web.HTTPException, ConnectionError:
             raise
         except web.RequestPayloadError:
             raise web.HTTPBadRequest(text="the request body is malformed") from None

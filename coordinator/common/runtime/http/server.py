@@ -120,7 +120,7 @@ class HttpServer:
             return web.Response(status=411, text="the request has no Content-Length; send one")
         try:
             return web.Response(body=await self._posts[request.path](await request.read(), request.remote or ""))
-        except (ConnectionError, web.RequestPayloadError):
+        except ConnectionError, web.RequestPayloadError:
             return web.Response(status=400)
         except CoordinatorError as error:
             may_retry = not error.DEFINITE or error.GRPC_STATUS in (

@@ -58,7 +58,7 @@ class DiskIdentity:
                 raise ValueError("checksum")
             self.cluster_id, self.disk_id, self.is_voter = body["cluster_id"], body["disk_id"], body["is_voter"]
             self.masters, self.voter_from = body["masters"], body["voter_from"]
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             raise CorruptData(f"{self._path}, offset 0: corrupt identity file", ADVICE) from None
 
     def set_cluster_id(self, cluster_id: str) -> None:

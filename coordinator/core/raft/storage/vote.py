@@ -23,7 +23,7 @@ def owner_of(directory: Path) -> str:
     path = directory / VOTE_NAME
     try:
         return str(json.loads(path.read_bytes())["owner"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise CorruptData(f"{path}, offset 0: corrupt vote file", ADVICE) from None
 
 
@@ -48,7 +48,7 @@ class VoteFile:
             checksum = body.pop("crc32")
             self.term, self.voted_for, stored_owner = body["term"], body["voted_for"], body["owner"]
             self.log_end = body["log_end"]
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             raise CorruptData(f"{path}, offset 0: corrupt vote file", ADVICE) from None
         if checksum != self._checksum(body):
             raise CorruptData(f"{path}, offset 0: checksum mismatch", ADVICE)

@@ -45,7 +45,7 @@ class AccessService(AccessServiceServicer):
 
     def encode(self, state: State) -> api.AccessPolicy:
         """Return the policy, which is built once per change."""
-        if not all(map(operator.is_, sources := policy_sources(state), self._sources)):
+        if not all(map(operator.is_, sources := policy_sources(state), self._sources, strict=False)):
             self._policy, self._sources = build_policy(state), sources
         return self._policy
 

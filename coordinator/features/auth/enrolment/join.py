@@ -143,7 +143,7 @@ def verify_response(response: JoinResponse, request: JoinRequest, ca_hash: bytes
             if leaf.public_key() == certificates.requested_key(request.signing_request):
                 # Encode them again, or a second CA appended to the PEM text would be trusted too.
                 return ca.public_bytes(Encoding.PEM), leaf.public_bytes(Encoding.PEM)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         pass
     raise Unauthenticated("the response is not from the CA that the join token pins; check the address and the token")
 
@@ -165,7 +165,7 @@ def _read_saved(path: Path, node_id: str) -> _Saved:
     content = read_if_exists(path)
     try:
         saved = _Saved(node_id) if content is None else _Saved(**json.loads(content))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise ConfigError([f"{path}: is corrupt; delete it and join with a new token"]) from None
     if saved.node_id != node_id:
         raise InvalidRequest(f"{path.parent} belongs to worker {saved.node_id}; check --id and --dir")

@@ -97,7 +97,7 @@ def claimed_key(token: str) -> bytes | None:
     """Return the public key that a user token names, without verifying it, or None if it is not a user token."""
     try:
         return bytes.fromhex(jwt.get_unverified_header(token)["kid"]) if len(token) <= CHARS_MAX else None
-    except (jwt.PyJWTError, KeyError, ValueError, RecursionError):
+    except jwt.PyJWTError, KeyError, ValueError, RecursionError:
         return None
 
 
@@ -118,7 +118,7 @@ def verify(token: str, key: bytes) -> Claims:
         )
         if scope.user and 0 < claims["exp"] - claims["iat"] < USER_TTL_S_MAX + 1:
             return Claims(key, scope, float(claims["iat"]), float(claims["exp"]))
-    except (jwt.PyJWTError, InvalidRequest, TypeError, ValueError, OverflowError, RecursionError):
+    except jwt.PyJWTError, InvalidRequest, TypeError, ValueError, OverflowError, RecursionError:
         pass
     raise Unauthenticated("the user token has an invalid signature or invalid claims; get a new one")
 

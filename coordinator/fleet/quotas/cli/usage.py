@@ -28,7 +28,7 @@ def _parse_day(context: click.Context, parameter: click.Parameter, text: str | N
         if (ago_s := parse_duration_s(text)) is None:
             return date.fromisoformat(text)
         return (_now() - timedelta(seconds=ago_s)).date()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise click.BadParameter(f'{text!r} is not a day; use a UTC date such as 2026-11-23, or an age: "7d"') from None
 
 

@@ -40,7 +40,7 @@ def arguments_text(task: records.TaskInfo) -> str:
     """Return a task's arguments as they are stored, but without the list of their models' unset fields."""
     try:
         arguments = json.loads(task.arguments)
-    except (ValueError, RecursionError):  # Large arguments are a reference to a blob.
+    except ValueError, RecursionError:  # Large arguments are a reference to a blob.
         return task.arguments
     if not isinstance(arguments, dict) or UNSET_FIELDS not in arguments:
         return task.arguments

@@ -109,7 +109,7 @@ def main() -> None:
             thread.start()
         for _ in sys.stdin:
             goals = [each + 2 for each in rounds]
-            while any(map(int.__lt__, rounds, goals)):
+            while any(map(int.__lt__, rounds, goals, strict=False)):
                 time.sleep(PAUSE_S)
             os.write(1, b"%d\n" % sum(rounds))
         done.set()

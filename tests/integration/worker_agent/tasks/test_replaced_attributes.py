@@ -47,7 +47,6 @@ REPLACED = {
     "know whether a wait is inside a timeout, which a suspension would lose": {
         "asyncio.timeouts:Timeout.__aenter__",
         "asyncio.timeouts:Timeout.__aexit__",
-        *(["asyncio.wait_for"] if sys.version_info < (3, 12) else []),  # Later versions build it on Timeout.
     },
     "Python's own hooks for output and breakpoint()": {"sys.stdout", "sys.stderr", "sys.breakpointhook"},
     "import the pinned version of the app": {"_frozen_importlib_external:SourceFileLoader.get_code"},

@@ -20,7 +20,7 @@ class AsyncHandle:
     async def result(self, *, default: int) -> int:
         return default
 
-    async def stream(self) -> AsyncGenerator[int | None, None]:
+    async def stream(self) -> AsyncGenerator[int | None]:
         yield None
         yield 1
 

@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterable
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypedDict
 
 import jsonschema_rs
 import pytest
@@ -20,7 +20,6 @@ from pydantic import (
     model_validator,
 )
 from pydantic.json_schema import SkipJsonSchema
-from typing_extensions import TypedDict
 
 from coordinator.client import InvalidArguments, InvalidRequest, TaskFailed
 from worker_agent import App, Context, Step

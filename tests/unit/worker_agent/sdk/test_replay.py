@@ -561,7 +561,7 @@ async def test_the_tester_finds_a_random_id_in_a_steps_arguments() -> None:
 
 
 async def test_wait_for_loses_no_cancellation_that_arrives_with_its_result() -> None:
-    """Python 3.11 would. LangChain reads each piece of a reply that way, so a stopped turn went on streaming."""
+    """LangChain reads each piece of a reply that way, so a stopped turn would go on streaming."""
 
     async def handler(ctx: Context) -> bool:
         piece = asyncio.get_running_loop().create_future()

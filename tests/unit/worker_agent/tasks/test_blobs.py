@@ -3,6 +3,7 @@
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Sequence
+from compression import zstd
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -13,7 +14,6 @@ from coordinator.api.v1.state_pb2 import Mutation
 from coordinator.common.config.sections.blobs import BlobSettings
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import CorruptData, InvalidRequest, Overloaded, PayloadTooLarge, Refused
-from coordinator.common.runtime.compression import zstd
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import PART_BYTES, Reference
 from tests.support.apps.large import app, digest, noise

@@ -120,7 +120,7 @@ async def test_the_limit_is_the_user_s_whatever_the_token() -> None:
 
 @pytest.mark.usefixtures("small_burst")
 async def test_an_open_stream_outlasts_its_user_s_flood() -> None:
-    async def chunks() -> AsyncGenerator[bytes, None]:
+    async def chunks() -> AsyncGenerator[bytes]:
         await asyncio.sleep(3 * KEEPALIVE_S)
         yield b"the end"
 

@@ -88,7 +88,7 @@ def _pin(entries: set[str], covered: list[str], scratch: str) -> None:
             continue
         try:
             descriptor = os.open(scratch + entry, os.O_PATH | os.O_NOFOLLOW)
-        except (FileNotFoundError, NotADirectoryError, PermissionError):
+        except FileNotFoundError, NotADirectoryError, PermissionError:
             continue
         if os.path.isdir(target := f"/proc/self/fd/{descriptor}"):
             kernel.mount("pin", target, kind="tmpfs")

@@ -102,7 +102,7 @@ class AgentBrowser:
 
         try:
             return Outcome(**await steps.run_step(self._ctx, step, perform, place=self._place, role="tool"))
-        except (OutcomeUnknown, StepTimeout):
+        except OutcomeUnknown, StepTimeout:
             return failure
 
     async def _perform(self, action: Action) -> Outcome | None:

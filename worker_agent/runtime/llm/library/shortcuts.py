@@ -71,5 +71,5 @@ def _encode(value: object) -> bytes:
     """Return a value as JSON, or nothing if it holds an object that only the library understands."""
     try:
         return msgspec.json.encode(value)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         return b""

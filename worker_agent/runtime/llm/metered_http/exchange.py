@@ -185,7 +185,7 @@ class Exchange:
         waiting = asyncio.run_coroutine_threadsafe(self._wait.wait(outage), self._meter.loop)
         try:
             return waiting.result(timeout=outage.delay_s + DELAY_S_MAX + STALL_S_MAX) and self.is_wanted()
-        except (TimeoutError, CancelledError):
+        except TimeoutError, CancelledError:
             waiting.cancel()
             return False
 

@@ -36,5 +36,5 @@ class Framing:
             self._rest = self._rest[total:]
             try:
                 yield base64.b64decode(json.loads(payload)["bytes"])
-            except (LookupError, TypeError, ValueError):  # Bedrock's own exceptions are not wrapped.
+            except LookupError, TypeError, ValueError:  # Bedrock's own exceptions are not wrapped.
                 yield json.dumps({"error": payload.decode(errors="replace")}).encode()

@@ -85,7 +85,7 @@ def _read_text_event(event: bytes) -> _TextEvent | None:
         return None
     try:
         body = msgspec.json.decode(data)
-    except (ValueError, msgspec.DecodeError, RecursionError):  # Also half of a surrogate pair.
+    except ValueError, msgspec.DecodeError, RecursionError:  # Also half of a surrogate pair.
         return None
     place = _find_text(body)
     if place is None:

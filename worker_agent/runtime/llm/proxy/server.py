@@ -238,7 +238,7 @@ class Proxy:
                 await in_thread(JsonBudget(REQUEST_ITEMS_MAX).spend_on_text, text)
             except OverBudget:
                 return self._refuse(413, f"the request has more than {REQUEST_ITEMS_MAX} JSON values")
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 return self._refuse(400, "the request is not valid JSON")
             return await self.upstream.forward(request, route, text)
 

@@ -86,7 +86,7 @@ class Upstream:
             call = self._prepare(route, text)
         except CallRefused:
             raise
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise CallRefused("the request is not valid JSON") from None
 
         http = await self._endpoint.http()

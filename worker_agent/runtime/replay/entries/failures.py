@@ -324,5 +324,5 @@ def _is_plain(value: object) -> bool:
         # `to_json` also takes other mappings, such as HTTP headers, which `store_failure` could not encode.
         is_equal = len(text) <= PART_CHARS_MAX and bool(json.loads(json.dumps(value)) == value)
         return is_equal and Packed(value).shape is None  # An `IntEnum` equals its number.
-    except (TypeError, ValueError, OverBudget):
+    except TypeError, ValueError, OverBudget:
         return False

@@ -84,7 +84,7 @@ class StepFiles:
             self._running.append(recorder)
         try:
             yield
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             with suppress(Exception):  # The attempt ends with that error anyway, unless it is being stopped.
                 await self._record(recorder, before, recorded)
             raise

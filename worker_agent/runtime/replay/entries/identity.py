@@ -125,7 +125,7 @@ def _positional_names(function: Callable[..., Any] | None) -> dict[str, str]:
         return {}
     try:
         parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):  # Some built-in functions have no signature.
+    except TypeError, ValueError:  # Some built-in functions have no signature.
         return {}
     names = [each.name for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
     return dict(zip(_POSITIONS, names, strict=False))
@@ -219,7 +219,7 @@ def _is_data(value: object) -> bool:
     try:
         with limited(_OBJECT_ITEMS_MAX):
             to_plain(value, converts_keys=True)
-    except (Exception, OverBudget):  # The author has not passed it to us, so nothing about it may fail the step.
+    except Exception, OverBudget:  # The author has not passed it to us, so nothing about it may fail the step.
         return False
     return True
 
@@ -241,7 +241,7 @@ class _Inputs:
         self.is_constant = False
         try:
             plain = to_plain(value, converts_keys=True, unknown=self._describe_opaque)
-        except (ValueError, TypeError, RecursionError):
+        except ValueError, TypeError, RecursionError:
             return self._describe_opaque(value)
         for field in find_default_fields(value, plain):
             self.optional.add(field.name)

@@ -130,7 +130,7 @@ class ForkServer:
         """
         try:
             memory = psutil.Process(self._running_id()).memory_info()
-        except (NotForked, psutil.Error):
+        except NotForked, psutil.Error:
             return 0
         inherited_bytes: int = memory.rss - memory.shared
         return inherited_bytes * (len(self._handlers) - 1)
@@ -176,7 +176,7 @@ class ForkServer:
             socket.send_fds(self._control, [msgspec.json.encode(request)], descriptors)
             packet = await self._loop.sock_recv(self._control, PACKET_BYTES_MAX)
             answer = msgspec.json.decode(packet, type=Answer)
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             raise NotForked("the fork server has died") from None
         if answer.refusal:
             raise NotForked(answer.refusal)

@@ -76,7 +76,7 @@ class AppReloader:
 
     async def reload(
         self, deployment: Deployment, *, grace_s: float, checks_health: bool = True
-    ) -> AsyncGenerator[app_pb2.ReloadProgress, None]:
+    ) -> AsyncGenerator[app_pb2.ReloadProgress]:
         """Load a deployment in new processes and switch to them, yielding each stage as it begins.
 
         Running attempts may stay in the old processes for `grace_s`. Raises CoordinatorError, and then keeps the old

@@ -363,7 +363,7 @@ def _describe(call: ToolCall) -> str:
     name = call.name.replace("_", " ")
     try:
         arguments = json.loads(call.arguments or "{}")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         arguments = None
     if not isinstance(arguments, dict):
         return f"{name}, {call.arguments}"

@@ -418,5 +418,5 @@ def _step_texts(parts: Sequence[_Part]) -> list[Json]:
 def _decode(text: str) -> object:
     try:
         return msgspec.json.decode(text)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return text

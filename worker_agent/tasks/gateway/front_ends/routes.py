@@ -34,7 +34,7 @@ from worker_agent.tasks.gateway.usage import usage_of
 from worker_agent.tasks.gateway.watched import Repeat, find_repeat
 
 Json = dict[str, Any]
-Batches = AsyncGenerator[list[Json], None]
+Batches = AsyncGenerator[list[Json]]
 
 
 class FrontEndRoutes:
@@ -168,7 +168,7 @@ class FrontEndRoutes:
     ) -> web.StreamResponse:
         has_ended = False
 
-        async def chunks() -> AsyncGenerator[bytes, None]:
+        async def chunks() -> AsyncGenerator[bytes]:
             nonlocal has_ended
             async with aclosing(batches):
                 async for batch in batches:

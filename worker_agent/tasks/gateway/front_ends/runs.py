@@ -139,7 +139,7 @@ class FrontEndRun:
             if error.reason is not RefusalReason.PRECONDITION:
                 raise
 
-    async def follow(self, position: int) -> AsyncGenerator[Sequence[ThreadEvent], None]:
+    async def follow(self, position: int) -> AsyncGenerator[Sequence[ThreadEvent]]:
         """Yield the whole thread's events after a position, and its drafts, until the run is over."""
         await self._send_results()
         if self._is_over(position):

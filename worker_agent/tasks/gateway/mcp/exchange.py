@@ -100,7 +100,7 @@ class Exchange:
                 case types.JSONRPCNotification(method="notifications/cancelled", params={"requestId": call_id}):
                     await self._cancel_call(call_id)
             return web.Response(status=202)
-        except (ConnectionError, Forbidden):
+        except ConnectionError, Forbidden:
             raise
         except Exception as error:
             problem = _rpc_error(error)
@@ -258,7 +258,7 @@ class Exchange:
                 with suppress(CoordinatorError):
                     await shield(self._router.cancel(task_id))
 
-    async def _events(self, task_id: str, progress_token: str | int | None) -> AsyncGenerator[bytes, None]:
+    async def _events(self, task_id: str, progress_token: str | int | None) -> AsyncGenerator[bytes]:
         self._is_under_way = True
         # Clients before 2025-11-25 fail on an event without data.
         if self._request.headers.get("Mcp-Protocol-Version") == messages.HANDSHAKE_VERSIONS[-1]:

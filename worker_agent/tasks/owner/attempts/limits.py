@@ -99,6 +99,6 @@ def _is_retraction(entry: JournalEntry) -> bool:
         indexes = json.loads(entry.value)
         task_pb2.TaskOutput(retracted=indexes)  # Raises unless they are integers.
         is_valid = isinstance(indexes, list) and all(0 < each <= _OUTPUT_INDEX_MAX for each in indexes)
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return False
     return is_valid and entry.kind == "retraction"

@@ -91,7 +91,7 @@ def check_arguments(text: str) -> None:
     """Raise InvalidRequest unless a turn may pass these arguments to the summary task."""
     try:
         is_valid = len(text) <= model.SUMMARY_ARGUMENTS_CHARS_MAX and isinstance(json.loads(text), dict)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         is_valid = False
     if not is_valid:
         raise InvalidRequest(f"invalid arguments {text[:100]!r} for the summary task; use a small JSON object")

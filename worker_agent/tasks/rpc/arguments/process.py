@@ -76,7 +76,7 @@ class CheckerProcess:
             pickle.dump(request, child.stdin)
             child.stdin.flush()
             problem: str = pickle.load(child.stdout)
-        except (OSError, EOFError, pickle.UnpicklingError):
+        except OSError, EOFError, pickle.UnpicklingError:
             self._stop_child()
             return TOO_COSTLY  # It ran out of time, memory or stack.
         return problem

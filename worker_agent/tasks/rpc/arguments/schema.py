@@ -39,7 +39,7 @@ class CompressedText(NamedTuple):
         """Return why the text is not an object that matches the schema, or ""."""
         try:
             text = b"".join(decompress(self.reference, *each) for each in enumerate(self.parts)).decode()
-        except (CorruptData, UnicodeError):
+        except CorruptData, UnicodeError:
             return "expected a JSON object in UTF-8"
         return find_problem(schema, self.before + text + self.after, may_backtrack=True)
 

@@ -31,7 +31,7 @@ class FleetCache:
         """Return a pool's instances in `state`."""
         tables = (state.nodes, INSTANCES.of(state), MANAGED_INSTANCES.of(state), MANAGED_POOLS.of(state))
         # Tables are immutable, so one that has changed is another object.
-        is_current = bool(self._tables) and all(map(operator.is_, tables, self._tables))
+        is_current = bool(self._tables) and all(map(operator.is_, tables, self._tables, strict=False))
         if not is_current:
             self._tables = tables
             self._pools = {}

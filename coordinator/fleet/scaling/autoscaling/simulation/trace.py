@@ -112,7 +112,7 @@ def _parse_time(text: str, is_ms: bool) -> float:
             moment = datetime.fromtimestamp(number / 1_000 if is_ms or number >= _MILLISECONDS_MIN else number, UTC)
         else:
             moment = datetime.fromisoformat(text)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise ValueError(f"invalid time {text[:60]!r}; use ISO 8601 or Unix seconds") from None
     return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
 

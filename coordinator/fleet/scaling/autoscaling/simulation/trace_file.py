@@ -66,7 +66,7 @@ def _read_json_lines(path: Path, lines: Iterable[str]) -> TraceFile:
             continue
         try:
             record = json.loads(line)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             record = None
         if not record or not isinstance(record, dict):
             raise InvalidRequest(f"{path}:{number}: invalid JSON Lines; write one object with a time on each line")

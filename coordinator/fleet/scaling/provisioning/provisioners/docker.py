@@ -58,5 +58,5 @@ def _connect() -> Iterator[Any]:
             yield client
     except docker.errors.APIError as error:
         raise ProvisionerError(f"Docker returned HTTP {error.status_code}: {error.explanation}") from None
-    except (docker.errors.DockerException, OSError):
+    except docker.errors.DockerException, OSError:
         raise ProvisionerError("cannot reach the Docker engine; check DOCKER_HOST and access to its socket") from None

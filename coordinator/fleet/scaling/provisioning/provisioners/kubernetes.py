@@ -110,7 +110,7 @@ def _call(api: Any, namespace: str, method: str, path: str, body: Json | None = 
 def _error_message(error: Any) -> str:
     try:
         return str(json.loads(error.body)["message"])
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return str(error.reason)
 
 

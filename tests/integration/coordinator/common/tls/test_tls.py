@@ -143,7 +143,7 @@ def answer(cluster: LocalCluster, files: CertificateFiles | None, from_id: str, 
             with context.wrap_socket(connection) as secured:
                 secured.sendall(hello(from_id, "m1", cluster.config.name))
                 return secured.recv(1 << 16)
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             return b""
 
 

@@ -309,7 +309,7 @@ def find_with_token(token: str) -> list[psutil.Process]:
                 continue
             if beside.isdisjoint(parent.pid for parent in process.parents()):
                 found.append(process)
-        except (psutil.Error, OSError):
+        except psutil.Error, OSError:
             continue
     return found
 

@@ -42,7 +42,7 @@ def test_ctrl_c_ends_a_blocked_iteration() -> None:
     """Ctrl-C raises KeyboardInterrupt, even if the stream takes a moment to cancel."""
     ended: list[bool] = []
 
-    async def answers() -> AsyncGenerator[int, None]:
+    async def answers() -> AsyncGenerator[int]:
         caller = threading.main_thread().ident
         assert caller is not None
         asyncio.get_running_loop().call_soon(signal.pthread_kill, caller, signal.SIGINT)
@@ -69,7 +69,7 @@ def test_iterator_collected_in_the_loop_thread_does_not_deadlock() -> None:
     """The garbage collector may close an iteration in any thread, so the loop must not wait for itself."""
     ended = threading.Event()
 
-    async def answers() -> AsyncGenerator[int, None]:
+    async def answers() -> AsyncGenerator[int]:
         try:
             while True:
                 yield 1

@@ -114,7 +114,7 @@ class _Attempts(RunOutputReader):
 
     async def _stream_attempt(
         self, worker_id: str, request: launch_pb2.ReadOutputRequest
-    ) -> AsyncGenerator[records.ReadOutputResponse, None]:
+    ) -> AsyncGenerator[records.ReadOutputResponse]:
         if (worker_id, request.attempt) not in self._printed:
             raise Refused(RefusalReason.NOT_FOUND, f"{worker_id} does not know it")
         yield records.ReadOutputResponse(attempt=request.attempt, data=self._printed[(worker_id, request.attempt)])
@@ -132,7 +132,7 @@ async def test_a_quiet_run_is_followed_across_connections_that_break_hours_apart
     class Quiet(_Attempts):
         async def _stream_attempt(
             self, worker_id: str, request: launch_pb2.ReadOutputRequest
-        ) -> AsyncGenerator[records.ReadOutputResponse, None]:
+        ) -> AsyncGenerator[records.ReadOutputResponse]:
             yield records.ReadOutputResponse(attempt=1)
             hours[0] += 1
             if hours[0] < 4:
