@@ -8,7 +8,7 @@ from dataclasses import dataclass, fields
 from functools import cache, partial
 from importlib import import_module
 from operator import attrgetter
-from typing import Any, ClassVar, Self, TypeVar
+from typing import Any, ClassVar, Self
 
 from google.protobuf.message import Message
 
@@ -51,10 +51,7 @@ class Record:
         return record
 
 
-RecordType = TypeVar("RecordType", bound=Record)
-
-
-def from_proto(kind: type[RecordType], message: Message) -> RecordType:
+def from_proto[RecordType: Record](kind: type[RecordType], message: Message) -> RecordType:
     """Copy a message into the record of the same name."""
     return kind(**{field.name: _reader(field)(value) for field, value in message.ListFields()})
 

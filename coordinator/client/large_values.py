@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from coordinator.api.v1.state_pb2 import WriteRequest
 from coordinator.common.rpc.fingerprints import write_fingerprint
@@ -12,8 +12,6 @@ from coordinator.common.rpc.state.types import Entries, Entry, Page
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, check_value_size, parse_reference
 from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.features.blobs.transfer import download_value, upload
-
-Found = TypeVar("Found", Entries, Page)
 
 PAGE_BYTES = 8 << 20
 
@@ -28,7 +26,7 @@ async def store_values(calls: StateCalls, request: WriteRequest) -> None:
             mutation.put = str(await upload(RemoteBlobs(calls, request.user), value)).encode()
 
 
-async def load_values(calls: StateCalls, user: str, found: Found) -> Found:
+async def load_values[Found: (Entries, Page)](calls: StateCalls, user: str, found: Found) -> Found:
     """Return entries with the content of their references. A page ends once it has PAGE_BYTES of large values."""
     if not any(not entry.is_log and parse_reference(entry.value) for entry in found.entries):
         return found

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from grpc import aio
 from prometheus_client import CollectorRegistry
@@ -24,7 +24,6 @@ from coordinator.common.model.errors import NotLeader
 from coordinator.core.machine.state import State, Transition
 from coordinator.core.placement.plan import Plan
 
-T = TypeVar("T")
 Call = aio.ServicerContext[Any, Any]
 HOLD_POLL_S = 0.5
 
@@ -96,7 +95,7 @@ class Master(Protocol):
         """Returns the channel to another master, by id."""
         ...
 
-    def shared(self, create: Callable[[Master], T]) -> T:
+    def shared[T](self, create: Callable[[Master], T]) -> T:
         """Return the object that `create(master)` builds, creating it on first use. Services and tasks share it."""
         ...
 

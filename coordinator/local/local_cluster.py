@@ -15,7 +15,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from coordinator.api import records
 from coordinator.client import ClusterClient
@@ -35,14 +35,12 @@ from coordinator.local.ports import free_ports
 READY_TIMEOUT_S = 30.0
 POLL_S = 0.05
 
-Found = TypeVar("Found")
-
 
 class WaitTimeout(AssertionError):
     """A condition did not hold before its deadline."""
 
 
-def wait_until(probe: Callable[[], Found | None], timeout_s: float, what: str) -> Found:
+def wait_until[Found](probe: Callable[[], Found | None], timeout_s: float, what: str) -> Found:
     """Poll `probe` until it returns a true value, and return that value. A CoordinatorError is retried.
 
     Raises:

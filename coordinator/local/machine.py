@@ -12,7 +12,7 @@ import subprocess
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from coordinator.common.config.addresses import is_loopback, join_address, split_address
 from coordinator.common.config.env_file import read_env_file, with_variables
@@ -41,7 +41,6 @@ MASTER_PORTS = (7101, 7151, 7201)
 WORKER_PORTS = {"grpc": 7301, "http": 7401, "gateway": 7501}
 _HEADER = "# Read at each start. When clusterctl rewrites this file, it keeps your settings, but not your comments.\n\n"
 _ENV_HEADER = "# Variables for the app, as NAME=value. Each deployment reads them again.\n"
-_Settings = TypeVar("_Settings", MasterSettings, WorkerSettings)
 
 
 class AttachedDaemon(Daemon):
@@ -230,7 +229,7 @@ def master_at(master_id: str, host: str, offset: int = 0) -> MasterSettings:
     return MasterSettings(master_id, *addresses, *(_bind(host, port + offset) for port in MASTER_PORTS))
 
 
-def _moved(daemon: _Settings, old_host: str, new_host: str) -> _Settings:
+def _moved[Settings: (MasterSettings, WorkerSettings)](daemon: Settings, old_host: str, new_host: str) -> Settings:
     changes: dict[str, Any] = {}
     for kind in ("grpc", "peer", "http", "gateway"):
         address = getattr(daemon, f"{kind}_address", "")

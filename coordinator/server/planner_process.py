@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 from immutables import Map
 
@@ -37,7 +37,6 @@ FRAME_BYTES_MIN = 1 << 15
 FRAME_PAUSE_S = 0.01
 _STATE_MAPS = ("nodes", "shards", "moves", "ended_moves", "move_of_shard")
 
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 
@@ -65,7 +64,7 @@ class PlannerProcess:
         self._dry_runs = 0
         self._is_closed = False
 
-    def submit(
+    def submit[T](
         self, function: Callable[..., T], state: State, *arguments: object, tables: Sequence[str] = ()
     ) -> Future[T]:
         """Start `function(planner, state, *arguments)`."""
@@ -78,7 +77,7 @@ class PlannerProcess:
         future.add_done_callback(lambda _: loop.call_soon_threadsafe(self._on_ready))
         return future
 
-    async def dry_run(self, function: Callable[..., T], state: State, *arguments: object) -> T:
+    async def dry_run[T](self, function: Callable[..., T], state: State, *arguments: object) -> T:
         """Compute a result for an API call. Cancelling drops it unless it has started. Raises Overloaded."""
         if self._dry_runs >= DRY_RUNS_MAX:
             raise Overloaded(f"{self._dry_runs} plans are being computed; try again later", retry_after_s=1.0)
@@ -97,7 +96,7 @@ class PlannerProcess:
         await asyncio.to_thread(self._thread.shutdown, cancel_futures=True)
         self._stop_child()
 
-    def _compute(
+    def _compute[T](
         self, function: Callable[..., T], state: State, arguments: tuple[object, ...], maps: dict[str, Map[Any, Any]]
     ) -> T:
         changes = {name: _changes(self._sent.get(name, Map()), rows) for name, rows in maps.items()}

@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from coordinator.client import AsyncClusterClient
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.ui.cache import REFRESH_S, CachedRead, ReadCache
 from coordinator.ui.security import User
 
-T = TypeVar("T")
-Number = TypeVar("Number", int, float)
 Context = dict[str, Any]
 """The variables of a template."""
 
@@ -34,7 +32,7 @@ class View:
         """Return a parameter, or "" if it is missing."""
         return self.parameters.get(name, "")
 
-    def number(self, name: str, kind: type[Number], default: str = "") -> Number:
+    def number[Number: (int, float)](self, name: str, kind: type[Number], default: str = "") -> Number:
         """Return a parameter as a number that fits the API's 64-bit fields. Raises InvalidRequest."""
         try:
             if 0 <= (value := kind(self.text(name) or default)) < 2**63:
@@ -44,7 +42,7 @@ class View:
         noun = "whole number" if kind is int else "number"
         raise InvalidRequest(f"invalid {name} {self.text(name)[:40]!r}; use a {noun} from 0 to 9e18")
 
-    async def read(
+    async def read[T](
         self, fetch: Callable[..., Awaitable[T]], *arguments: Any, interval_s: float = REFRESH_S, **options: Any
     ) -> T | None:
         """Call `fetch` through the cache. On failure, return its last result or None, and put the error on the page.
@@ -58,7 +56,7 @@ class View:
         value: T | None = reading.value
         return value
 
-    async def read_as(
+    async def read_as[T](
         self, method: str, fetch: Callable[..., Awaitable[T]], *arguments: Any, **options: Any
     ) -> T | None:
         """Like `read`, but return None without a call if the user's role may not call "Service/Method"."""

@@ -11,17 +11,14 @@ import inspect
 import os
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from coordinator.local import local_cluster
 
 SLOWDOWN = float(os.environ.get("TEST_SLOWDOWN") or 1)
 WAIT_S = 60 * SLOWDOWN
 
-Found = TypeVar("Found")
 
-
-def wait_until(probe: Callable[[], Found | None], what: str, timeout_s: float = WAIT_S) -> Found:
+def wait_until[Found](probe: Callable[[], Found | None], what: str, timeout_s: float = WAIT_S) -> Found:
     """Poll `probe` until it returns a true value, and return that value. A CoordinatorError is retried."""
     return local_cluster.wait_until(probe, timeout_s, what)
 

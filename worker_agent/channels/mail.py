@@ -10,7 +10,7 @@ import asyncio
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from coordinator.apps.threads.model import CHANNEL_DEADLINE_S, channel_task
 from coordinator.common.model.errors import QueueFull, QuotaExceeded
@@ -30,9 +30,6 @@ from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.app import App
 from worker_agent.sdk.context import Context, current_context
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 MAIL_BYTES_MAX = 40_000_000
 """The most bytes that are read of one mail. Gmail's 25 MB of attachments take 35 MB in base64."""
@@ -295,7 +292,7 @@ def _attachments_of(message: Outgoing) -> list[MailFile]:
     return [MailFile(message.file.content, message.file.media_type, message.file.filename)]
 
 
-async def _in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def _in_thread[**P, T](function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Make a blocking call to the mailbox."""
     try:
         return await asyncio.to_thread(function, *args, **kwargs)

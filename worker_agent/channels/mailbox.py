@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from email import policy, utils
 from email.message import EmailMessage
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import msgspec
@@ -37,8 +37,6 @@ REST_LEFT_OUT = "[The rest of this mail is left out, because it is too long or c
 _SMTP_LOGIN_CODES = (530, 534, 535)
 _IMAP_LOGIN_ERRORS = ("AUTHENTICATIONFAILED", "AUTHENTICATE failed")
 """Substrings of an IMAP error that mean a refused login. The second is how Microsoft refuses a token."""
-
-T = TypeVar("T")
 
 
 class LoginRefused(PermanentError):
@@ -189,7 +187,7 @@ class Mailbox:
             on_error.pop_all()
             return imap
 
-    def _with_login(self, action: Callable[[str], T]) -> T:
+    def _with_login[T](self, action: Callable[[str], T]) -> T:
         """Call a function with an access token, or with "" for the password. A refused token is refreshed once."""
         if self.connection is None:
             return action("")

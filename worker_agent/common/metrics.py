@@ -77,5 +77,5 @@ class CollectionCounter:
     def take(self) -> int:
         """Return the number since the last call."""
         before = self._count
-        self._count = gc.get_stats()[-1]["collections"]
+        self._count = int(gc.get_stats()[-1]["collections"])
         return self._count - before

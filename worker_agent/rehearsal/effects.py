@@ -112,7 +112,8 @@ class EffectGuard:
 
     def _effect(self, event: str, arguments: tuple[Any, ...]) -> str:
         """Describe the effect that an audit event announces, or return ""."""
-        match event, *arguments:
+        call: tuple[Any, ...] = (event, *arguments)
+        match call:
             case "open", path, _, flags if flags & _WRITING and path not in ("/dev/stdout", "/dev/stderr"):
                 # The event omits the directory in which a workspace restores a file.
                 is_restoring = sys._getframe(2).f_globals.get("__name__") == "worker_agent.runtime.workspace.beneath"

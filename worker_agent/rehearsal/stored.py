@@ -8,7 +8,7 @@ import json
 import threading
 from collections.abc import Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import asdict
 
@@ -22,8 +22,6 @@ from worker_agent.common.protocol.requests import Invocation, JournalEntry, Runt
 from worker_agent.rehearsal.blobs import MemoryBlobs
 from worker_agent.runtime.replay.state.actions import TAKE_STEP
 from worker_agent.runtime.values.blobs import TaskBlobs
-
-T = TypeVar("T")
 
 GRAPH_RUN_PREFIX = "langgraph run "
 """Begins the name of the step in which a graph runs."""
@@ -39,7 +37,7 @@ class Reader(threading.Thread):
     def run(self) -> None:
         self._loop.run_forever()
 
-    async def call(self, work: Coroutine[Any, Any, T]) -> T:
+    async def call[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Await a coroutine on this thread."""
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
 

@@ -21,7 +21,7 @@ from coordinator.apps.deployments.rehearsal.job import Outcome, Verdict
 from coordinator.apps.deployments.rehearsal.sample import is_running_code
 from coordinator.fleet.tasks.differences import Difference
 from worker_agent.common.protocol import requests
-from worker_agent.common.protocol.requests import R, Request
+from worker_agent.common.protocol.requests import Request
 from worker_agent.errors import NonDeterministic
 from worker_agent.handler.runner import Runner
 from worker_agent.rehearsal.command import ReadFailed
@@ -184,7 +184,7 @@ class Trial:
 
     # The runtime
 
-    async def call(self, request: Request[R]) -> R:
+    async def call[R](self, request: Request[R]) -> R:
         if not self.verdict.done():
             try:
                 return cast(R, await self._serve(request))

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, cast
 
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent.common.protocol.requests import Checkpoint
@@ -24,10 +24,6 @@ from worker_agent.sdk.internals import Internals
 if TYPE_CHECKING:
     from httpx import AsyncClient
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Configure = TypeVar("Configure", bound=Callable[[ResidentSetup], Awaitable[Mapping[str, str | None] | None]])
-BeforeSleep = TypeVar("BeforeSleep", bound=Callable[[Any], Awaitable[datetime | bool]])
 
 _is_in_turn = ContextVar("is_in_turn", default=False)
 
@@ -40,7 +36,9 @@ class Resident:
         self.name = declaration.name
         self._declaration = declaration
 
-    def configure(self, function: Configure) -> Configure:
+    def configure[Configure: Callable[[ResidentSetup], Awaitable[Mapping[str, str | None] | None]]](
+        self, function: Configure
+    ) -> Configure:
         """Run an async function before each start of the program. Nothing that it reads or returns is recorded.
 
         Args:
@@ -49,7 +47,9 @@ class Resident:
         """
         return self._add_hook("configure", function)
 
-    def before_sleep(self, function: BeforeSleep) -> BeforeSleep:
+    def before_sleep[BeforeSleep: Callable[[Any], Awaitable[datetime | bool]]](
+        self, function: BeforeSleep
+    ) -> BeforeSleep:
         """Ask an async function before the program is put to sleep. Without one, it sleeps until its next turn.
 
         Args:
@@ -58,7 +58,7 @@ class Resident:
         """
         return self._add_hook("before_sleep", function)
 
-    async def turn(
+    async def turn[**P, T](
         self,
         ctx: Context,
         function: Callable[Concatenate[AsyncClient, P], Awaitable[T]],
@@ -130,7 +130,7 @@ class Resident:
         program = Program(self._declaration, ctx)
         return await program.run_command(command) if command else await program.run()
 
-    def _add_hook(self, name: str, function: T) -> T:
+    def _add_hook[T](self, name: str, function: T) -> T:
         if not inspect.iscoroutinefunction(hook := function):
             raise TypeError(f"the {name} hook of resident {self.name} is {function!r}; pass an async function")
         self._declaration.hooks[name] = hook

@@ -11,12 +11,10 @@ import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from coordinator.common.runtime.shielding import shield
 from worker_agent.errors import Suspended, Throttled
-
-T = TypeVar("T")
 
 # The pools' slots limit concurrency.
 # A limit here could deadlock plain handlers that wait for their steps or children.
@@ -51,7 +49,7 @@ def ignore_outcome(future: asyncio.Future[Any]) -> None:
         future.exception()
 
 
-async def to_end(work: Coroutine[Any, Any, T]) -> T:
+async def to_end[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion even if the caller is cancelled, and raise that cancellation only afterwards."""
     task = asyncio.create_task(work)
     cancellation = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from typing import Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 from worker_agent.common.protocol.settings import SdkSettings
 
@@ -17,9 +17,6 @@ class Resource(Protocol):
         """Release connections and child processes."""
 
 
-R = TypeVar("R", bound=Resource)
-
-
 class Resources:
     """Creates each resource on first use, so that an app pays only for what it uses."""
 
@@ -28,14 +25,14 @@ class Resources:
         self._created: dict[object, Resource] = {}
         self._lock = threading.Lock()
 
-    def get(self, factory: Callable[[SdkSettings], R]) -> R:
+    def get[R: Resource](self, factory: Callable[[SdkSettings], R]) -> R:
         """Return the process's shared resource for a factory, and create it with `factory(settings)` on first use."""
         with self._lock:
             if factory not in self._created:
                 self._created[factory] = factory(self.settings)
             return cast(R, self._created[factory])
 
-    def find(self, factory: Callable[[SdkSettings], R]) -> R | None:
+    def find[R: Resource](self, factory: Callable[[SdkSettings], R]) -> R | None:
         """Return the resource that `get` has created with this factory, or None if there is none yet."""
         return cast(R | None, self._created.get(factory))
 

@@ -8,14 +8,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from worker_agent.common.protocol.requests import Invocation
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span
 
-T = TypeVar("T")
 
 FIRST_SPAN_VALUE = "first span"
 """The journal's name for the context of the span that has started the task's trace."""
@@ -51,7 +50,7 @@ def attempt_span(
         context.detach(token)
 
 
-async def in_step_span(name: str, function: Callable[[], Awaitable[T]]) -> T:
+async def in_step_span[T](name: str, function: Callable[[], Awaitable[T]]) -> T:
     """Call a step's function in a span."""
     with child_span(f"step {name}", attributes={"step.name": name}):
         return await function()

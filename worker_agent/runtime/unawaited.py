@@ -18,17 +18,15 @@ from collections.abc import Callable, Coroutine, Generator, Iterable
 from contextvars import ContextVar
 from functools import update_wrapper
 from types import CoroutineType, FunctionType, MethodType
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from coordinator.common.model.errors import InvalidRequest
-
-Class = TypeVar("Class", bound=type)
 
 made_calls = ContextVar["list[_Call] | None"]("made_calls", default=None)
 """The coroutines that `must_be_awaited` methods have returned in this attempt, or None if they are not collected."""
 
 
-def must_be_awaited(owner: str) -> Callable[[Class], Class]:
+def must_be_awaited[Class: type](owner: str) -> Callable[[Class], Class]:
     """Return a class decorator that turns a forgotten `await` on a public async method into an error.
 
     Type checkers see the class unchanged.

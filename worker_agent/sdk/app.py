@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypedDict, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypedDict, Unpack, cast, overload
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6, PipelineDefinition, TaskDefinition, TaskTraits
 from coordinator.apps.connections.model import POOL as CONNECTIONS_POOL
@@ -14,7 +14,7 @@ from coordinator.fleet.tasks import model
 from coordinator.fleet.tasks.notices import NoticeKind, parse_notices
 from worker_agent.common.protocol.webhooks import Reply
 from worker_agent.sdk.context import Context
-from worker_agent.sdk.decorators import Async, BatchDecorator, Declared, P, T, TaskDecorator
+from worker_agent.sdk.decorators import Async, BatchDecorator, Declared, TaskDecorator
 from worker_agent.sdk.handler import Handler
 from worker_agent.webhooks.endpoint import Webhook
 from worker_agent.webhooks.model import Outcome, Verifier, WebhookRequest
@@ -22,7 +22,6 @@ from worker_agent.webhooks.model import Outcome, Verifier, WebhookRequest
 if TYPE_CHECKING:
     from worker_agent.residents.api import Resident
 
-F = TypeVar("F", bound=Callable[..., Any])
 Hook = Callable[[], Any]
 Summarizer = Callable[[Context, str, list[dict[str, Any]]], Awaitable[str]]
 GuardFunction = Callable[[Any, str, list[Any]], Awaitable[str] | str]
@@ -99,9 +98,11 @@ class App:
         self._pools: dict[str, Pool] = {}
 
     @overload
-    def task(self, function: Callable[P, Async[T]], /, **options: Unpack[TaskOptions]) -> Declared[P, Async[T], T]: ...
+    def task[**P, T](
+        self, function: Callable[P, Async[T]], /, **options: Unpack[TaskOptions]
+    ) -> Declared[P, Async[T], T]: ...
     @overload
-    def task(self, function: Callable[P, T], /, **options: Unpack[TaskOptions]) -> Declared[P, T, T]: ...
+    def task[**P, T](self, function: Callable[P, T], /, **options: Unpack[TaskOptions]) -> Declared[P, T, T]: ...
     @overload
     def task(self, /, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
     def task(self, function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
@@ -203,7 +204,7 @@ class App:
             pipeline.stages.add(task=handler.definition.name, parameter=parameter, buffer=buffer)
         self.pipelines[name] = pipeline
 
-    def webhook(
+    def webhook[F: Callable[..., Any]](
         self,
         path: str,
         *,
@@ -449,7 +450,7 @@ class App:
         _check_range("processes", processes, 0, 256)
         self._pools[name] = Pool(slots, processes, is_sized=bool(slots or processes))
 
-    def on_startup(self, function: F) -> F:
+    def on_startup[F: Callable[..., Any]](self, function: F) -> F:
         """Run a function in each handler process before it takes tasks.
 
         Args:
@@ -458,7 +459,7 @@ class App:
         self.startup_hooks.append(function)
         return function
 
-    def on_shutdown(self, function: F) -> F:
+    def on_shutdown[F: Callable[..., Any]](self, function: F) -> F:
         """Run a function in each handler process when it stops gracefully. Hooks run in reverse order.
 
         Args:
@@ -467,7 +468,7 @@ class App:
         self.shutdown_hooks.append(function)
         return function
 
-    def health_check(self, function: F) -> F:
+    def health_check[F: Callable[..., Any]](self, function: F) -> F:
         """Register a dependency check under the function's name. It fails by raising or by returning False.
 
         Args:
@@ -490,7 +491,9 @@ class App:
             raise ValueError(f"no task uses pool {min(unused)!r}; check the name in app.pool()")
         return pools
 
-    def _add(self, function: F, options: TaskOptions, batch_size: int = 0, batch_wait_s: float = 0) -> F:
+    def _add[F: Callable[..., Any]](
+        self, function: F, options: TaskOptions, batch_size: int = 0, batch_wait_s: float = 0
+    ) -> F:
         if not callable(function):
             raise TypeError(f"{function!r} is not a function; pass options by keyword, as in @app.task(name=...)")
         if unknown := options.keys() - TaskOptions.__annotations__.keys():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, TypeVar, get_args
+from typing import TYPE_CHECKING, get_args
 
 from coordinator.common.config.sdk import ResourceType
 from coordinator.common.model.errors import InvalidRequest
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from worker_agent.runtime.browser.pool import BrowserPool
     from worker_agent.runtime.browser.tabs import Tab
 
-T = TypeVar("T")
 
 _pages_held = ContextVar("pages_held", default=0)
 """The number of `page` blocks around the current code."""
@@ -88,7 +87,7 @@ class Browser:
 class BlockingBrowser(BlockingView[Browser]):
     """`Browser` for plain handlers. Playwright objects belong to the event loop, so a thread cannot hold a page."""
 
-    def run(self, function: Callable[[Page], Awaitable[T]], *, block: Collection[ResourceType] | None = None) -> T:
+    def run[T](self, function: Callable[[Page], Awaitable[T]], *, block: Collection[ResourceType] | None = None) -> T:
         """Call an async function with a page, and return its result.
 
         Args:

@@ -3,41 +3,38 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Protocol, overload
 
-from coordinator.fleet.tasks.functions import Returned_co, TaskFunction
+from coordinator.fleet.tasks.functions import TaskFunction
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Direct_co = TypeVar("Direct_co", covariant=True)
-Async = Coroutine[Any, Any, T]
+type Async[T] = Coroutine[Any, Any, T]
 
 
-class Declared(TaskFunction[Returned_co], Protocol[P, Direct_co, Returned_co]):
+class Declared[**P, Direct, Returned = Any](TaskFunction[Returned], Protocol):
     """A task's function, which can still be called directly."""
 
     __name__: str
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Direct_co: ...
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Direct: ...
 
 
 class TaskDecorator(Protocol):
     """A task's result is what its async or plain function returns."""
 
     @overload
-    def __call__(self, function: Callable[P, Async[T]], /) -> Declared[P, Async[T], T]: ...
+    def __call__[**P, T](self, function: Callable[P, Async[T]], /) -> Declared[P, Async[T], T]: ...
     @overload
-    def __call__(self, function: Callable[P, T], /) -> Declared[P, T, T]: ...
+    def __call__[**P, T](self, function: Callable[P, T], /) -> Declared[P, T, T]: ...
 
 
 class BatchDecorator(Protocol):
     """A task's result is one item of what the function returns."""
 
     @overload
-    def __call__(
+    def __call__[**P, T](
         self, function: Callable[P, Async[Sequence[T | Exception]]], /
     ) -> Declared[P, Async[Sequence[T | Exception]], T]: ...
     @overload
-    def __call__(
+    def __call__[**P, T](
         self, function: Callable[P, Sequence[T | Exception]], /
     ) -> Declared[P, Sequence[T | Exception], T]: ...

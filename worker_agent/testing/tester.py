@@ -45,13 +45,7 @@ from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.files import remove_tree
 from coordinator.features.blobs.transfer import upload
 from coordinator.fleet.tasks import model
-from coordinator.fleet.tasks.functions import (
-    Returned,
-    TaskFunction,
-    check_arguments,
-    result_decoder,
-    task_name,
-)
+from coordinator.fleet.tasks.functions import TaskFunction, check_arguments, result_decoder, task_name
 from coordinator.fleet.tasks.model_calls import ModelCall
 from coordinator.fleet.tasks.router import task_result
 from coordinator.fleet.tasks.waits import new_signal, set_sender
@@ -175,7 +169,7 @@ class AppTester:
             await self._stop(lambda _: True, "the tester was closed")
             await self._runner.close()
 
-    async def run(
+    async def run[Returned = Any](
         self,
         name: TaskFunction[Returned] | str,
         arguments: Mapping[str, Any] | None = None,
@@ -470,7 +464,7 @@ class AppTester:
         """
         return list(self._cluster.owner.queries.describe(*self._find(task_id), task_id).wait.signals)
 
-    async def result(self, task_id: str, task: TaskFunction[Returned] | str = "") -> Returned:
+    async def result[Returned = Any](self, task_id: str, task: TaskFunction[Returned] | str = "") -> Returned:
         """Wait for a task or a child to end, and return its result.
 
         Args:

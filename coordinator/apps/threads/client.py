@@ -19,7 +19,7 @@ from coordinator.common.rpc.connection import BlockingNamespace, Namespace
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.blobs.transfer import download_value
 from coordinator.fleet.tasks.client import AsyncTaskHandle, TaskHandle, open_router
-from coordinator.fleet.tasks.functions import Returned, TaskFunction, result_decoder, task_name
+from coordinator.fleet.tasks.functions import TaskFunction, result_decoder, task_name
 from coordinator.fleet.tasks.model import parse_on_busy
 
 
@@ -29,7 +29,7 @@ class AsyncThreadsClient(Namespace):
     def _calls(self, user: str) -> ThreadCalls:
         return ThreadCalls(self._connection.shared(open_router), user, retries_when_busy=True)
 
-    async def post(
+    async def post[Returned = Any](
         self,
         task: TaskFunction[Returned] | str,
         text: str,
@@ -82,7 +82,7 @@ class AsyncThreadsClient(Namespace):
         )
         return AsyncTaskHandle(calls.router, outcome.id, outcome.is_duplicate, decode)
 
-    async def regenerate(
+    async def regenerate[Returned = Any](
         self,
         task: TaskFunction[Returned] | str,
         position: int,
@@ -279,7 +279,7 @@ class ThreadsClient(BlockingNamespace[AsyncThreadsClient]):
     delete = blocking(AsyncThreadsClient.delete)
     download = blocking(AsyncThreadsClient.download)
 
-    def post(
+    def post[Returned = Any](
         self,
         task: TaskFunction[Returned] | str,
         text: str,
@@ -306,7 +306,7 @@ class ThreadsClient(BlockingNamespace[AsyncThreadsClient]):
             self._loop.run(self._wrapped.post(task, text, user=user, thread=thread, **options)), self._loop
         )
 
-    def regenerate(
+    def regenerate[Returned = Any](
         self,
         task: TaskFunction[Returned] | str,
         position: int,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from coordinator.api.v1 import release_pb2
 from coordinator.api.v1.app_pb2 import CheckModelsRequest, TrialResult
@@ -21,7 +21,6 @@ from coordinator.common.rpc.outcomes import single_attempt
 if TYPE_CHECKING:
     from coordinator.api.v1.app_pb2_grpc import AppServiceAsyncStub
 
-T = TypeVar("T")
 
 COMMIT_TIMEOUT_S = 30.0
 """It outlasts an election, so that the proof need not be repeated."""
@@ -71,7 +70,9 @@ class DeployCalls:
         )
         return response.findings_json
 
-    def _call_worker(self, worker_id: str, request: object, send: Callable[[AppServiceAsyncStub], Awaitable[T]]) -> T:
+    def _call_worker[T](
+        self, worker_id: str, request: object, send: Callable[[AppServiceAsyncStub], Awaitable[T]]
+    ) -> T:
         async def call() -> T:
             link = await connect_worker(self._connection, worker_id)
             link.streams += 1

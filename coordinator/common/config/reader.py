@@ -10,7 +10,7 @@ import math
 import operator
 from collections.abc import Iterable, Sequence
 from functools import cache
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, ConfigDict, Field, TypeAdapter, ValidationError
 
@@ -18,8 +18,6 @@ from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.schema import Option, Table, list_options, name_field
 from coordinator.common.config.toml import KeyPath, format_key
 from coordinator.common.model.options import Compare, Range, StringMap, Validator, check_id
-
-T = TypeVar("T")
 
 _RELATIONS = {"at most": operator.le, "at least": operator.ge, "less than": operator.lt, "greater than": operator.gt}
 _EXPECTED: dict[Any, str] = {
@@ -32,7 +30,7 @@ _EXPECTED: dict[Any, str] = {
 }
 
 
-def read_settings(cls: type[T], table: object, report: Report, path: KeyPath = ()) -> T:
+def read_settings[T](cls: type[T], table: object, report: Report, path: KeyPath = ()) -> T:
     """Build `cls` from the table at `path`. The result is only usable if `report` has no errors afterwards."""
     reader = Reader(report)
     settings: T = reader.read_table(cls, table, path)

@@ -4,12 +4,11 @@ import dataclasses
 import enum
 from collections.abc import Collection, Iterator, Mapping
 from functools import cache
-from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
 
 from coordinator.common.config.toml import KeyPath, format_key, format_value
 from coordinator.common.model.options import Alias, Compare, Inherits, StringMap, TableName
 
-T = TypeVar("T")
 Table = dict[str, Any]
 
 
@@ -34,7 +33,7 @@ class Option:
         for alias in self.find(Alias):
             self.key, self.choices = alias.key, alias.choices
 
-    def find(self, kind: type[T]) -> list[T]:
+    def find[T](self, kind: type[T]) -> list[T]:
         """Return the annotations of one kind."""
         return [annotation for annotation in self.annotations if isinstance(annotation, kind)]
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import click
 from click.core import ParameterSource
@@ -17,8 +16,6 @@ from coordinator.common.console.structure import Plain, to_plain
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.locator import ClusterLocator
 from coordinator.common.tls.credentials import Credentials
-
-Client = TypeVar("Client")
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +40,7 @@ class Session(ClusterLocator):
     """None until the first client is requested, or `connect` is called."""
     _connection: Connection | None = field(default=None, repr=False)
 
-    def client(self, namespace: Callable[[Connection], Client]) -> Client:
+    def client[Client](self, namespace: Callable[[Connection], Client]) -> Client:
         """Return a blocking client, such as `CronClient`, on the session's connection."""
         connection = self._connection or self._open(self._locate())
         return connection.shared(namespace)

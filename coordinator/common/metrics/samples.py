@@ -11,13 +11,10 @@ from collections import deque
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Generic, TypeVar
 
 from coordinator.api.v1.metrics_pb2 import MetricSample
 from coordinator.common.metrics.registry import METRICS, RATE_PERIODS_S, MetricScope, Subject
 from coordinator.common.model.keys import is_reserved, key_hash
-
-Key = TypeVar("Key", bound=Hashable)
 
 EVENT_WINDOW_S = 60.0
 WINDOW_BUCKETS = 12
@@ -109,7 +106,7 @@ def combine(samples: Sequence[Sample], names: Iterable[str]) -> dict[str, float]
     return combined
 
 
-class EventWindow(Generic[Key]):
+class EventWindow[Key: Hashable]:
     """Totals of recent events by key. Time advances only in `read`, which keeps `add` cheap."""
 
     def __init__(self, now_s: float, span_s: float | None = None) -> None:

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from coordinator.common.model.errors import InvalidRequest
-
-T = TypeVar("T")
 
 LOG_MARKER = b"\xff\x00fleet-coordinator/log\x00\xff"
 """The value that a scan shows for a log. It cannot be stored with a put."""
@@ -19,7 +16,7 @@ POSITION_MAX = (1 << 47) - 1
 
 
 @dataclass(frozen=True)
-class LogPage(Generic[T]):
+class LogPage[T]:
     """Consecutive entries of a log. Positions start at 0, and a trim does not change them."""
 
     values: list[T]

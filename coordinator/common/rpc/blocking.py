@@ -13,16 +13,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from functools import wraps
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from coordinator.common.rpc.loop_thread import LoopThread
 
-Wrapped = TypeVar("Wrapped", covariant=True)
-Result = TypeVar("Result")
-P = ParamSpec("P")
 
-
-class Blocking(Generic[Wrapped]):
+class Blocking[Wrapped]:
     """A thread-safe, blocking view of an asyncio object."""
 
     def __init__(self, wrapped: Wrapped, loop: LoopThread) -> None:
@@ -30,7 +26,7 @@ class Blocking(Generic[Wrapped]):
         self._loop = loop
 
 
-def blocking(
+def blocking[Wrapped, **P, Result](
     method: Callable[Concatenate[Wrapped, P], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[Blocking[Wrapped], P], Result]:
     """Convert an async method to one that waits for the result."""
@@ -42,7 +38,7 @@ def blocking(
     return call
 
 
-def blocking_iterator(
+def blocking_iterator[Wrapped, **P, Result](
     method: Callable[Concatenate[Wrapped, P], AsyncGenerator[Result]],
 ) -> Callable[Concatenate[Blocking[Wrapped], P], Generator[Result]]:
     """Convert an async generator method to a generator method."""

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message_factory import GetMessageClass
@@ -26,8 +26,6 @@ BATCH_CALLS_MAX = 64
 REQUEST_BYTES_MAX = 4_096
 UNBATCHED_CALLS_MAX = 4
 """Concurrent changes that are sent individually, so that a slow one does not delay the others' results."""
-
-Response = TypeVar("Response")
 
 
 @dataclass(slots=True)
@@ -45,7 +43,9 @@ class CallBatcher:
         self._queued: dict[tuple[str, float], list[_Call]] = {}
         self._sending = BackgroundTasks()
 
-    async def call(self, unary: Callable[..., Awaitable[Response]], request: Any, timeout_s: float) -> Response:
+    async def call[Response](
+        self, unary: Callable[..., Awaitable[Response]], request: Any, timeout_s: float
+    ) -> Response:
         """Return the result of `unary(request)`. Raises AioRpcError or CoordinatorError."""
         method, response_type = _batchable_method(request.DESCRIPTOR)
         options = attribution.call_options()  # A batch has no metadata per call.

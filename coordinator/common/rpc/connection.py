@@ -9,11 +9,11 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
-from typing import Any, TypeVar
+from typing import Any
 
 from coordinator.api.conversion import Record, to_proto
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.rpc.blocking import Blocking, Wrapped
+from coordinator.common.rpc.blocking import Blocking
 from coordinator.common.rpc.forks import is_forked
 from coordinator.common.rpc.loop_thread import LoopThread
 from coordinator.common.rpc.masters import Masters
@@ -21,8 +21,6 @@ from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLinks
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import Credentials
-
-T = TypeVar("T")
 
 
 class Connection:
@@ -57,7 +55,7 @@ class Connection:
         table = await self.state_calls.map.table(self.masters.timeout_s)
         return table.worker_addresses()
 
-    def shared(self, create: Callable[[Connection], T]) -> T:
+    def shared[T](self, create: Callable[[Connection], T]) -> T:
         """Return the object that `create(connection)` builds, creating it on first use."""
         if create not in self._shared:
             self._shared[create] = create(self)
@@ -86,7 +84,7 @@ class Namespace:
         self._workers = connection.workers
 
 
-class BlockingNamespace(Blocking[Wrapped]):
+class BlockingNamespace[Wrapped](Blocking[Wrapped]):
     """The blocking form of the namespace class in `_ASYNC`."""
 
     _ASYNC: Callable[[Connection], Wrapped]

@@ -10,13 +10,12 @@ import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import CancelledError, Future
 from contextlib import closing
-from typing import Any, TypeVar
+from typing import Any
 
 from coordinator.common.rpc.errors import client_closed
 from coordinator.common.rpc.forks import check_not_forked, is_forked
 from coordinator.common.runtime.background import BackgroundTasks
 
-Result = TypeVar("Result")
 CLOSE_TIMEOUT_S = 2.0
 """How long `close` waits. On a machine that is slower than that, the thread finishes closing in the background."""
 DRAIN_TIMEOUT_S = 0.5
@@ -68,7 +67,7 @@ class LoopThread:
         # Do this before the thread exits, because the caller's thread may be running its own loop.
         await asyncio.get_running_loop().shutdown_asyncgens()
 
-    def run(self, call: Coroutine[Any, Any, Result]) -> Result:
+    def run[Result](self, call: Coroutine[Any, Any, Result]) -> Result:
         """Run a coroutine on the loop and return its result. Raise IndefiniteError if the loop is closed first."""
         if is_forked():
             call.close()
@@ -106,7 +105,7 @@ class LoopThread:
                 loop.call_soon_threadsafe(loop.call_soon, drop)
             raise
 
-    def iterate(self, items: AsyncGenerator[Result]) -> Generator[Result]:
+    def iterate[Result](self, items: AsyncGenerator[Result]) -> Generator[Result]:
         """Run an async generator on the loop and yield its items."""
         # After Ctrl-C, the pending step must finish cancelling before the generator can be closed.
         lock = asyncio.Lock()

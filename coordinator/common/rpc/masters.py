@@ -14,7 +14,7 @@ import random
 import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import grpc
 from grpc import aio
@@ -51,10 +51,6 @@ Consistency: TypeAlias = cluster_pb2.Consistency.ValueType
 STALE = cluster_pb2.CONSISTENCY_STALE
 LINEARIZABLE = cluster_pb2.CONSISTENCY_LINEARIZABLE
 
-Stub = TypeVar("Stub")
-Request = TypeVar("Request")
-Response = TypeVar("Response")
-
 
 def consistency(stale: bool) -> Consistency:
     """Return the consistency of a read that may or may not be stale."""
@@ -75,7 +71,7 @@ class MasterLink:
     cluster: cluster_pb2_grpc.ClusterServiceAsyncStub
     _stubs: dict[object, Any] = field(default_factory=dict)
 
-    def stub(self, service: Callable[[aio.Channel], Stub]) -> Stub:
+    def stub[Stub](self, service: Callable[[aio.Channel], Stub]) -> Stub:
         """Return the cached stub of a feature's gRPC service, for example `link.stub(CronServiceStub)`."""
         if service not in self._stubs:
             self._stubs[service] = service(self.channel)
@@ -83,7 +79,7 @@ class MasterLink:
         return stub
 
 
-Method = Callable[[MasterLink], aio.UnaryUnaryMultiCallable[Request, Response]]
+type Method[Request, Response] = Callable[[MasterLink], aio.UnaryUnaryMultiCallable[Request, Response]]
 """Selects an RPC, for example `lambda link: link.cluster.GetStatus`."""
 
 
@@ -138,7 +134,7 @@ class Masters:
             self._sweep.cancel()
         await asyncio.gather(*(link.channel.close() for link in links), *self._closing)
 
-    async def call(
+    async def call[Request, Response](
         self, method: Method[Request, Response], request: Request, timeout_s: float | None = None
     ) -> Response:
         """Return the first successful response from any master.
@@ -170,7 +166,7 @@ class Masters:
         return self._links.get(self._preferred) or await self.connect(self._preferred, self.timeout_s)
 
     @staticmethod
-    async def _attempt(
+    async def _attempt[Request, Response](
         method: Method[Request, Response], link: MasterLink, request: Request, timeout_s: float
     ) -> Response:
         with translate_rpc_errors(link.address):

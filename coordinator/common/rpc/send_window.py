@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from typing import Generic, TypeVar
 
 from google.protobuf.message import Message
 
@@ -25,10 +24,8 @@ ACK_AFTER_PARTS = 3
 This is part of the protocol: it must be less than every writer's `UNREAD_MAX`.
 """
 
-Sent = TypeVar("Sent", bound=Message)
 
-
-class SendWindow(Generic[Sent]):
+class SendWindow[Sent: Message]:
     """A FIFO queue of outgoing messages. Bound to one event loop."""
 
     def __init__(self) -> None:

@@ -18,7 +18,6 @@ import logging
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.digests import LeaderDigests
@@ -28,7 +27,6 @@ from coordinator.common.rpc.retry import may_retry
 LEADER_TIMEOUT_S = 0.5
 STALE_TIMEOUT_S = 2.0
 
-Response = TypeVar("Response")
 
 _log = logging.getLogger(__name__)
 
@@ -125,7 +123,7 @@ class TableCache(ABC):
         self.updated = asyncio.Event()
 
 
-async def read_or_stale(
+async def read_or_stale[Response](
     masters: Masters, read: Callable[[Consistency, float], Awaitable[Response]], *, is_first: bool
 ) -> tuple[Response, bool]:
     """Call `read(consistency, timeout_s)` for a linearizable read, and for a stale one if no leader responds quickly.

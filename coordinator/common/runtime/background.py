@@ -7,9 +7,7 @@ import logging
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AsyncExitStack
 from contextvars import Context
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 _log = logging.getLogger(__name__)
 
@@ -36,7 +34,7 @@ class BackgroundTasks:
     def __len__(self) -> int:
         return len(self._tasks)
 
-    def spawn(
+    def spawn[T](
         self, work: Coroutine[Any, Any, T], name: str | None = None, context: Context | None = None
     ) -> asyncio.Task[T]:
         """Start a task and keep it until it ends."""

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from importlib import import_module
 from types import MethodType
-from typing import NamedTuple, ParamSpec, TypeVar
+from typing import NamedTuple
 
 import psutil
 
@@ -43,8 +43,6 @@ WORK_CPU_S = 30.0
 TRIM_INTERVAL_S = 20.0
 """Trimming takes 1 to 10 ms."""
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 _IS_INCREMENTAL = sys.version_info < (3, 14, 5)
 _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None
@@ -97,7 +95,7 @@ def _measure() -> _Usage:
     return _Usage(blocks=sys.getallocatedblocks(), resident_bytes=resident_bytes, cpu_s=time.process_time())
 
 
-def weakly(method: Callable[P, R]) -> Callable[P, R | None]:
+def weakly[**P, R](method: Callable[P, R]) -> Callable[P, R | None]:
     """Wrap a bound method so that it does not keep its object alive. Once that is gone, a call does nothing.
 
     An object that gives its own method to one of its parts would otherwise form a reference cycle.

@@ -11,14 +11,11 @@ import heapq
 import itertools
 import time
 from collections.abc import AsyncIterator, Sequence
-from typing import TypeVar
 
 BUDGET_S = 0.01
 WAKES_MAX = 64
 """Tasks resumed per iteration. Their next I/O completes later, and its cost is not part of the budget."""
 SLICE_ITEMS = 256
-
-T = TypeVar("T")
 
 
 class LoopBudget:
@@ -44,7 +41,7 @@ class LoopBudget:
             heapq.heappush(self._waiters, (ticket, waiter))
             await waiter
 
-    async def slices(self, items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
+    async def slices[T](self, items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
         """Yield consecutive slices of `items`, and wait for time between them."""
         for start in range(0, len(items), SLICE_ITEMS):
             if start:

@@ -23,11 +23,9 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 import psutil
-
-T = TypeVar("T")
 
 STDIN = 0
 STDOUT = 1
@@ -98,7 +96,7 @@ def give_to_loop(pipe: IO[bytes]) -> IO[bytes]:
         return open(os.dup(pipe.fileno()), pipe.mode, buffering=0, closefd=not is_uvloop)
 
 
-def _wait_in_thread(process: subprocess.Popen[bytes], wait: Callable[[], T]) -> asyncio.Future[T]:
+def _wait_in_thread[T](process: subprocess.Popen[bytes], wait: Callable[[], T]) -> asyncio.Future[T]:
     """Call `wait` in a new thread. A hung process must not occupy a shared pool, or delay the daemon's exit.
 
     Raises:

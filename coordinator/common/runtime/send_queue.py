@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import Generic, TypeVar
-
-Message = TypeVar("Message")
 
 
-class SendQueue(Generic[Message]):
+class SendQueue[Message]:
     """Two FIFO queues. The bulk queue is served only while the control queue is empty."""
 
     def __init__(self) -> None:

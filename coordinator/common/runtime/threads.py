@@ -10,15 +10,12 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import ParamSpec, TypeVar
 
 THREADS = 8
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _pool = ThreadPoolExecutor(THREADS, thread_name_prefix="agent")
 
 
-async def in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def in_thread[**P, T](function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Run `function` like `asyncio.to_thread`, but in the dedicated pool."""
     return await asyncio.get_running_loop().run_in_executor(_pool, partial(function, *args, **kwargs))

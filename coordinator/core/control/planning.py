@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from coordinator.core.machine.state import State
 from coordinator.core.placement.planner import Planner
-
-T = TypeVar("T")
 
 
 class Planning(Protocol):
     """Runs placement computations, possibly in another process (server/planner_process.py)."""
 
-    def submit(
+    def submit[T](
         self, function: Callable[..., T], state: State, *arguments: object, tables: Sequence[str] = ()
     ) -> Future[T]:
         """Start `function(planner, state, *arguments)`. A `PlanReady` event follows unless it is done on return.
@@ -31,7 +29,7 @@ class InlinePlanning:
     def __init__(self, planner: Planner) -> None:
         self._planner = planner
 
-    def submit(
+    def submit[T](
         self, function: Callable[..., T], state: State, *arguments: object, tables: Sequence[str] = ()
     ) -> Future[T]:
         """Call `function(planner, state, *arguments)` now, and return its result as a completed future."""

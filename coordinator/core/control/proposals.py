@@ -20,7 +20,6 @@ from __future__ import annotations
 import enum
 from collections.abc import Hashable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import Monotonic
@@ -32,8 +31,6 @@ from coordinator.core.control.timers import earliest
 BACKOFF_S = 0.1
 """The first backoff interval. It doubles with each consecutive refusal or failure."""
 BACKOFF_S_MAX = 5.0
-
-Subject = TypeVar("Subject", bound=Hashable)
 
 
 class ProposalOutcome(enum.Enum):
@@ -49,7 +46,7 @@ class ProposalOutcome(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Ended(Generic[Subject]):
+class Ended[Subject: Hashable]:
     """The outcome of one of the controller's own proposals."""
 
     subject: Subject
@@ -140,7 +137,7 @@ class Proposals:
         self._waits.pop(subject, None)
 
 
-class InFlight(Generic[Subject]):
+class InFlight[Subject: Hashable]:
     """Pending proposals without backoff."""
 
     def __init__(self, tokens: Tokens) -> None:
@@ -187,7 +184,9 @@ class InFlight(Generic[Subject]):
         return freed
 
 
-def _read(subject: Subject, result: command_pb2.CommandResult | None, error: CoordinatorError | None) -> Ended[Subject]:
+def _read[Subject: Hashable](
+    subject: Subject, result: command_pb2.CommandResult | None, error: CoordinatorError | None
+) -> Ended[Subject]:
     if error is not None or result is None:
         outcome = ProposalOutcome.NOT_APPLIED if error is not None and error.DEFINITE else ProposalOutcome.UNKNOWN
         return Ended(subject, outcome, str(error or "no result"))

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Hashable
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from coordinator.common.model import Monotonic, WallMs
-
-Subject = TypeVar("Subject", bound=Hashable)
 
 
 class Moment(NamedTuple):
@@ -28,7 +26,7 @@ def earliest(*times: Monotonic | None) -> Monotonic | None:
     return min(given) if given else None
 
 
-class Timers(Generic[Subject]):
+class Timers[Subject: Hashable]:
     """One deadline per subject, which is an orderable key such as a worker id.
 
     Invariant: the first heap entry that still matches `_due` is the earliest deadline.
@@ -63,7 +61,7 @@ class Timers(Generic[Subject]):
         return self._heap[0][0] if self._heap else None
 
 
-class SubjectBatcher(Generic[Subject]):
+class SubjectBatcher[Subject: Hashable]:
     """Collects subjects into a batch that is due `wait_s` after the first was added."""
 
     def __init__(self, wait_s: float) -> None:

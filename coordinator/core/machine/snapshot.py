@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import TypeVar
 
 from google.protobuf.message import DecodeError
 from immutables import Map
@@ -42,8 +41,6 @@ PIECE_BYTES = 1 << 16
 """Bytes decoded at a time: about a millisecond of work."""
 _VARINT, _LENGTH_DELIMITED = 0, 2
 """The protobuf wire types used by Snapshot's fields."""
-
-Item = TypeVar("Item")
 
 
 def encode_snapshot(state: State, pause: Callable[[], None] | None = None) -> bytes:
@@ -111,7 +108,7 @@ def _pieces(state: State) -> Iterator[snapshot_pb2.Snapshot]:
         )
 
 
-def _batched(items: Iterable[Item]) -> Iterator[Sequence[Item]]:
+def _batched[Item](items: Iterable[Item]) -> Iterator[Sequence[Item]]:
     """Yield lists of at most PIECE_ITEMS items."""
     remaining = iter(items)
     while batch := list(islice(remaining, PIECE_ITEMS)):

@@ -11,7 +11,7 @@ Features keep their rows in `tables` (table.py).
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from immutables import Map
 
@@ -28,8 +28,6 @@ from coordinator.common.model import (
     WallMs,
 )
 from coordinator.core.machine.shard_index import ShardIndex
-
-Row = TypeVar("Row")
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +127,7 @@ class MembersChanged:
 
 
 @dataclass(frozen=True, slots=True)
-class RowChanged(Generic[Row]):
+class RowChanged[Row]:
     """A row of a feature table was created (`before` is None), updated, or deleted (`after` is None)."""
 
     before: Row | None

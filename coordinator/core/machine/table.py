@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 from immutables import Map
@@ -16,14 +16,11 @@ from immutables import Map
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.state import Change, State
 
-Key = TypeVar("Key")
-Row = TypeVar("Row")
-
 _EMPTY: Map[Any, Any] = Map()
 
 
 @dataclass(frozen=True)
-class _NamedMap(Generic[Key, Row]):
+class _NamedMap[Key, Row]:
     name: str
 
     def of(self, source: State | Draft) -> Map[Key, Row]:
@@ -45,7 +42,7 @@ class _NamedMap(Generic[Key, Row]):
 
 
 @dataclass(frozen=True)
-class Table(_NamedMap[Key, Row]):
+class Table[Key, Row](_NamedMap[Key, Row]):
     """Rows by key, saved in the repeated field of the `Snapshot` message that has the table's name."""
 
     key: Callable[[Row], Key]
@@ -78,7 +75,7 @@ class Table(_NamedMap[Key, Row]):
 
 
 @dataclass(frozen=True)
-class Index(_NamedMap[Key, Row]):
+class Index[Key, Row](_NamedMap[Key, Row]):
     """A map derived from tables. Handlers keep it current with `store`; it is not saved in snapshots."""
 
     build: Callable[[State], Mapping[Key, Row]]

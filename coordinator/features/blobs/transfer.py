@@ -15,7 +15,7 @@ from compression import zstd
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, contextmanager
 from functools import partial
-from typing import IO, Any, Protocol, TypeAlias, TypeVar
+from typing import IO, Any, Protocol, TypeAlias
 
 from coordinator.common.model.errors import CorruptData, InvalidRequest
 from coordinator.features.blobs.reference import (
@@ -26,7 +26,6 @@ from coordinator.features.blobs.reference import (
     split_reference,
 )
 
-T = TypeVar("T")
 Source: TypeAlias = bytes | bytearray | memoryview | IO[bytes] | Iterable[bytes] | AsyncIterable[bytes]
 
 WINDOW = 4
@@ -152,7 +151,7 @@ def sha256(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()
 
 
-async def in_bulk_thread(function: Callable[..., T], *args: Any) -> T:
+async def in_bulk_thread[T](function: Callable[..., T], *args: Any) -> T:
     """Run CPU-bound work that releases the GIL in a separate thread pool, which no urgent work uses."""
     return await asyncio.get_running_loop().run_in_executor(_pool, function, *args)
 

@@ -10,7 +10,6 @@ import heapq
 import uuid
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from coordinator.api.v1 import cluster_pb2, command_pb2, cron_pb2, cron_pb2_grpc, types_pb2
 from coordinator.common.model import WallMs
@@ -36,8 +35,6 @@ from coordinator.features.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHE
 from coordinator.features.cron.redaction import redact_job, redact_option, restore_redacted
 from coordinator.features.cron.roles import READ_OUTPUT
 from coordinator.features.cron.scheduler.commit_ahead import is_ahead
-
-Item = TypeVar("Item")
 
 NEXT_MAX = 1_000
 """Maximum upcoming times per job in one response."""
@@ -280,7 +277,7 @@ def _required(job_id: str) -> str:
     return job_id
 
 
-async def _yielding(items: Iterable[Item]) -> AsyncIterator[Item]:
+async def _yielding[Item](items: Iterable[Item]) -> AsyncIterator[Item]:
     """Iterate over `items`, yielding to the event loop after every JOBS_PER_SLICE of them."""
     for number, item in enumerate(items, start=1):
         yield item

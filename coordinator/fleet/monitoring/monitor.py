@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import product
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 
@@ -42,7 +42,6 @@ from coordinator.fleet.monitoring.aggregator import STALE_REPORTS, Aggregator, S
 from coordinator.fleet.monitoring.history import DAY_MS, MINUTE_MS, STEPS_MS, History, Points
 from coordinator.fleet.monitoring.masters import MasterReports
 
-T = TypeVar("T")
 Gap = dict[tuple[MetricScope, int], int]
 """The history still to copy from another master: by (scope, resolution in ms), the Unix ms at which to resume."""
 
@@ -144,7 +143,7 @@ class Monitor:
             return []
         return series.get(subject.name, [])
 
-    async def use_history(self, method: Callable[..., T], *arguments: object) -> T:
+    async def use_history[T](self, method: Callable[..., T], *arguments: object) -> T:
         """Call a method of `History` in its thread. Raises its errors, or Overloaded during shutdown."""
         if self._is_closed:
             raise Overloaded(f"master {self._master.self_id} is shutting down; try another master")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Any
 
 from coordinator.api.v1.quota_pb2 import ModelUsage, ReserveQuota
 from coordinator.common.model.errors import InvalidRequest
@@ -67,5 +68,7 @@ class UsageTotal:
         listed = list(parts)
         sums = {name: sum(getattr(part, name) or 0 for part in listed) for name in COUNTERS}
         is_unknown = 0 < sums["calls"] == sums["unpriced_calls"] and not sums["cost_usd"]
-        fields = {name: round(value) for name, value in sums.items()} | dict(zip(DIMENSIONS, labels, strict=False))
-        return cls(**fields | {"cost_usd": None if is_unknown else round(sums["cost_usd"], 10)})
+        fields: dict[str, Any] = {name: round(value) for name, value in sums.items()}
+        fields.update(zip(DIMENSIONS, labels, strict=False))
+        fields["cost_usd"] = None if is_unknown else round(sums["cost_usd"], 10)
+        return cls(**fields)

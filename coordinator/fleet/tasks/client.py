@@ -10,7 +10,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequenc
 from contextlib import aclosing, asynccontextmanager, suppress
 from copy import copy
 from dataclasses import replace
-from typing import Any, Generic, Required, TypedDict, Unpack, cast
+from typing import Any, Required, TypedDict, Unpack, cast
 
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
@@ -32,15 +32,7 @@ from coordinator.common.rpc.masters import new_request_id
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference, split_reference
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.fleet.tasks import model, router
-from coordinator.fleet.tasks.functions import (
-    Decode,
-    Returned,
-    Returned_co,
-    TaskFunction,
-    check_arguments,
-    result_decoder,
-    task_name,
-)
+from coordinator.fleet.tasks.functions import Decode, TaskFunction, check_arguments, result_decoder, task_name
 from coordinator.fleet.tasks.history import LogLine, OutputDecoder, Overview, Step
 from coordinator.fleet.tasks.payloads import arguments_to_json
 from coordinator.fleet.tasks.summary import PoolSummary, QueueSummary, summarize_pools, summarize_queues
@@ -74,7 +66,7 @@ class TaskOptions(TypedDict, total=False):
     """For a serial task: "queue" behind the user's running task of the same name, or "interrupt" it."""
 
 
-class TaskRequest(TaskOptions, Generic[Returned], total=False):
+class TaskRequest[Returned = Any](TaskOptions, total=False):
     """One item of `submit_many`: the arguments of `submit`, as a dictionary."""
 
     name: Required[TaskFunction[Returned] | str]
@@ -90,7 +82,7 @@ def open_router(connection: Connection) -> router.TaskRouter:
     return task_router
 
 
-class AsyncTaskHandle(Generic[Returned_co]):
+class AsyncTaskHandle[Returned = Any]:
     """A submitted task. Its methods raise TaskNotFound once the task's record has expired."""
 
     def __init__(
@@ -105,7 +97,7 @@ class AsyncTaskHandle(Generic[Returned_co]):
     def __repr__(self) -> str:
         return f"<task {self.id}>"
 
-    async def result(self, timeout_s: float | None = None) -> Returned_co:
+    async def result(self, timeout_s: float | None = None) -> Returned:
         """Wait for the task and return what its handler returned.
 
         Args:
@@ -121,7 +113,7 @@ class AsyncTaskHandle(Generic[Returned_co]):
         """
         task = await self._wait(timeout_s, _log.warning)
         text = await load_value(self._router.blobs(task.user), router.task_result(task))
-        return cast(Returned_co, self._decode(text))
+        return cast(Returned, self._decode(text))
 
     async def wait(
         self, timeout_s: float | None = None, *, load: bool = True, on_waiting: OnWaiting = _log.warning
@@ -258,10 +250,10 @@ class AsyncTaskHandle(Generic[Returned_co]):
             ) from None
 
 
-class TaskHandle(Blocking[AsyncTaskHandle[Returned_co]]):
+class TaskHandle[Returned = Any](Blocking[AsyncTaskHandle[Returned]]):
     """The blocking form of `AsyncTaskHandle`."""
 
-    def __init__(self, wrapped: AsyncTaskHandle[Returned_co], loop: LoopThread) -> None:
+    def __init__(self, wrapped: AsyncTaskHandle[Returned], loop: LoopThread) -> None:
         super().__init__(wrapped, loop)
         self.id = wrapped.id
         self.is_duplicate = wrapped.is_duplicate
@@ -269,7 +261,7 @@ class TaskHandle(Blocking[AsyncTaskHandle[Returned_co]]):
     def __repr__(self) -> str:
         return repr(self._wrapped)
 
-    def result(self, timeout_s: float | None = None) -> Returned_co:
+    def result(self, timeout_s: float | None = None) -> Returned:
         """See `AsyncTaskHandle.result`."""
         return self._loop.run(self._wrapped.result(timeout_s))
 
@@ -290,7 +282,7 @@ class AsyncTasksClient(Namespace):
         super().__init__(connection)
         self._router = connection.shared(open_router)
 
-    async def submit(
+    async def submit[Returned = Any](
         self,
         name: TaskFunction[Returned] | str,
         arguments: Mapping[str, Any] | None = None,
@@ -319,7 +311,7 @@ class AsyncTasksClient(Namespace):
         decode, submission = result_decoder(name), _submission(name, arguments, **options)
         return self._accepted(await self._router.submit(await self._stored(submission)), decode)
 
-    async def submit_many(
+    async def submit_many[Returned = Any](
         self, requests: Iterable[TaskRequest[Returned]]
     ) -> builtins.list[AsyncTaskHandle[Returned] | CoordinatorError]:
         """Submit independent tasks in order, and return a handle or an error for each.
@@ -349,7 +341,9 @@ class AsyncTasksClient(Namespace):
             for each, (_, decode) in zip(outcomes, encoded, strict=True)
         ]
 
-    def handle(self, task_id: str, task: TaskFunction[Returned] | str = "") -> AsyncTaskHandle[Returned]:
+    def handle[Returned = Any](
+        self, task_id: str, task: TaskFunction[Returned] | str = ""
+    ) -> AsyncTaskHandle[Returned]:
         """Return a handle for a task that any client submitted, without contacting the cluster.
 
         Args:
@@ -460,7 +454,7 @@ class TasksClient(BlockingNamespace[AsyncTasksClient]):
     catalog = blocking(AsyncTasksClient.catalog)
     undefine = blocking(AsyncTasksClient.undefine)
 
-    def submit(
+    def submit[Returned = Any](
         self,
         name: TaskFunction[Returned] | str,
         arguments: Mapping[str, Any] | None = None,
@@ -469,14 +463,14 @@ class TasksClient(BlockingNamespace[AsyncTasksClient]):
         """See `AsyncTasksClient.submit`."""
         return TaskHandle(self._loop.run(self._wrapped.submit(name, arguments, **options)), self._loop)
 
-    def submit_many(
+    def submit_many[Returned = Any](
         self, requests: Iterable[TaskRequest[Returned]]
     ) -> builtins.list[TaskHandle[Returned] | CoordinatorError]:
         """See `AsyncTasksClient.submit_many`."""
         outcomes = self._loop.run(self._wrapped.submit_many(requests))
         return [each if isinstance(each, CoordinatorError) else TaskHandle(each, self._loop) for each in outcomes]
 
-    def handle(self, task_id: str, task: TaskFunction[Returned] | str = "") -> TaskHandle[Returned]:
+    def handle[Returned = Any](self, task_id: str, task: TaskFunction[Returned] | str = "") -> TaskHandle[Returned]:
         """See `AsyncTasksClient.handle`."""
         return TaskHandle(self._wrapped.handle(task_id, task), self._loop)
 

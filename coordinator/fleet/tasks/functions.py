@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, cast
 from weakref import WeakKeyDictionary
 
 from coordinator.common.model.errors import UnknownTask
 
-Returned = TypeVar("Returned", default=Any)
-"""The result of a task. It is plain JSON, typed as Any, if the task is given by name."""
-Returned_co = TypeVar("Returned_co", covariant=True, default=Any)
 Decode = Callable[[str], Any]
 
 
@@ -26,10 +23,10 @@ class Declaration(NamedTuple):
 _declared: WeakKeyDictionary[object, dict[str, Declaration]] = WeakKeyDictionary()
 
 
-class TaskFunction(Protocol[Returned_co]):
+class TaskFunction[Returned = Any](Protocol):
     """A function decorated with `App.task` or `App.batch`. Its type argument is the result of one task."""
 
-    def _task_result(self) -> Returned_co:
+    def _task_result(self) -> Returned:
         """Exists only for type checkers."""
 
 

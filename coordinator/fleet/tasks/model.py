@@ -7,7 +7,7 @@ import json
 import re
 import secrets
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound, UnknownTask
@@ -17,7 +17,6 @@ from coordinator.fleet.tasks.notices import EXPIRED_TEXT, FAILED_TEXT, QUOTA_TOO
 if TYPE_CHECKING:
     from coordinator.api import records
 
-T = TypeVar("T")
 Priority: TypeAlias = catalog_pb2.TaskPriority.ValueType
 
 SUMMARY_TASK_PREFIX = "summaries."
@@ -281,7 +280,7 @@ def defines_all(catalog: catalog_pb2.Catalog, submissions: Iterable[task_pb2.Tas
     return all(name in catalog.tasks or name in catalog.pipelines for name in {each.name for each in submissions})
 
 
-def batches(items: Iterable[T], size_bytes: Callable[[T], int]) -> Iterator[list[T]]:
+def batches[T](items: Iterable[T], size_bytes: Callable[[T], int]) -> Iterator[list[T]]:
     """Split items, in order, into lists that each fit into one message."""
     batch: list[T] = []
     total_bytes = 0

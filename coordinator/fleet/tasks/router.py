@@ -19,7 +19,7 @@ from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -44,7 +44,6 @@ from coordinator.fleet.tasks import catalog_cache, history, model
 from coordinator.fleet.tasks.following import UNREAD_BYTES_MAX, FollowStream, Subscription
 from coordinator.fleet.tasks.screening import Hold, Screening
 
-T = TypeVar("T")
 Submitted = SubmitOutcome | CoordinatorError
 
 
@@ -421,7 +420,7 @@ class TaskRouter:
             follow: Continue until the task has finished, waiting through outages without a time limit.
         """
 
-        async def call(fetch: Callable[[], Awaitable[T]]) -> T:
+        async def call[T](fetch: Callable[[], Awaitable[T]]) -> T:
             while True:
                 try:
                     return await fetch()
@@ -811,7 +810,7 @@ def _uncovered(table: ShardTable, ranges: Iterable[task_pb2.HashRange]) -> list[
     ]
 
 
-def _resolve(future: asyncio.Future[T], value: T) -> None:
+def _resolve[T](future: asyncio.Future[T], value: T) -> None:
     if not future.done():
         future.set_result(value)
 

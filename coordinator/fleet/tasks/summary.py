@@ -7,14 +7,12 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import groupby
 from statistics import fmean
-from typing import Any, TypeVar
+from typing import Any
 
 from coordinator.api.v1.task_pb2 import GetPoolStatsResponse, PoolStats
 from coordinator.common.model.findings import describe_incomplete
 from coordinator.common.model.formatting import format_names
 from coordinator.fleet.tasks.model import CLASSES, DEFAULT_PRIORITY, NO_INSTANCE_ADVICE, QUEUES
-
-T = TypeVar("T")
 
 IDLE_ATTEMPTS = 0.1
 """The count of recent attempts below which a pool is idle. That count decays without ever reaching zero."""
@@ -214,7 +212,7 @@ def _weight_shares(dispatchers: Sequence[PoolStats]) -> dict[str, float]:
     return {each: fmean([view.get(each, 0.0) for view in views], traffic) for each in instance_ids}
 
 
-def _group(items: Iterable[T], key: Callable[[T], str]) -> list[list[T]]:
+def _group[T](items: Iterable[T], key: Callable[[T], str]) -> list[list[T]]:
     return [list(group) for _, group in groupby(sorted(items, key=key), key)]
 
 

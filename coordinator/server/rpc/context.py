@@ -11,7 +11,7 @@ import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from grpc import aio
 
@@ -40,8 +40,6 @@ from coordinator.core.raft.protocol.entry import COMMAND_BYTES_MAX
 from coordinator.core.raft.protocol.proposals import PROPOSE_TIMEOUT_S, check_size
 from coordinator.core.serving import Call, Master
 from coordinator.server.rpc.request_ids import current_request
-
-T = TypeVar("T")
 
 CALL_TIMEOUT_S = 30.0
 """Default and maximum timeout of a call."""
@@ -93,7 +91,7 @@ class MasterContext:
     """By `id` of the batch's call."""
     _shared: dict[object, Any] = field(default_factory=dict, compare=False, repr=False)
 
-    def shared(self, create: Callable[[Master], T]) -> T:
+    def shared[T](self, create: Callable[[Master], T]) -> T:
         """Return the object that `create(self)` builds, creating it on first use."""
         if create not in self._shared:
             self._shared[create] = create(self)

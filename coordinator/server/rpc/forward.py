@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 from grpc import aio
@@ -28,8 +28,6 @@ from coordinator.server.rpc.context import LEADER_POLL_S, LEADER_WAIT_S, MasterC
 FORWARDED_METADATA = "coordinator-forwarded"
 MASTER_TIMEOUT_S = 1.0
 """Timeout for fetching another master's status."""
-
-Response = TypeVar("Response")
 
 
 class MasterChannels:
@@ -89,7 +87,7 @@ class Forwarder:
         self.forwarded = 0
         """Number of forwarded calls."""
 
-    async def answer(
+    async def answer[Response](
         self,
         call: Call,
         handle_locally: Callable[[], Awaitable[Response]],
@@ -113,7 +111,7 @@ class Forwarder:
                 raise outcome.final(error) from None
             raise
 
-    async def _route_with_retries(
+    async def _route_with_retries[Response](
         self,
         call: Call,
         handle_locally: Callable[[], Awaitable[Response]],

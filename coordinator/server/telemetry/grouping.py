@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from coordinator.common.model.formatting import format_names
 from coordinator.common.model.problem import WorkerProblem
 from coordinator.core.placement.plan import Refusal
 
-ProblemT = TypeVar("ProblemT", bound=WorkerProblem)
 
-
-def group_by_cause(problems: Iterable[ProblemT]) -> list[ProblemT]:
+def group_by_cause[ProblemT: WorkerProblem](problems: Iterable[ProblemT]) -> list[ProblemT]:
     """Merge the problems that have the same code on different workers. The first is kept in full, as an example."""
     groups: dict[str | int, list[ProblemT]] = {}
     for position, problem in enumerate(problems):

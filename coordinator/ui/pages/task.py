@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from coordinator.api.conversion import from_proto
 from coordinator.api.records import TaskInfo
@@ -22,8 +22,6 @@ from coordinator.ui.cache import REFRESH_S, SLOW_REFRESH_S
 from coordinator.ui.routing import Context, PageRoute, View
 from coordinator.ui.transcript import without_bookkeeping
 from coordinator.ui.waterfall import Row, arrange, entry_row, time_axis
-
-T = TypeVar("T")
 
 BLOCK_ENTRIES = 100
 BLOCK_REFRESH_S = 300.0
@@ -101,7 +99,7 @@ async def _children(router: TaskRouter, ids: tuple[str, ...]) -> dict[str, TaskI
     return found
 
 
-async def _read_window(
+async def _read_window[T](
     view: View, task: TaskInfo, log: str, read: Callable[..., Awaitable[list[T]]]
 ) -> tuple[list[T], Window]:
     router, wanted_end = view.cluster.task_router, view.number(f"{log}{task.pipeline.stage}", int, "0")

@@ -5,14 +5,11 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 from unittest.mock import patch
 
 from coordinator.client import TaskHandle, connect
 from tests.integration.coordinator.apps.deployments.fleet import Deploying, Fleet
 from tests.support.waiting import WAIT_S, wait_until
-
-User = TypeVar("User")
 
 POOL = "default"
 INSTANCES = 4
@@ -44,7 +41,7 @@ def start(fleet: Fleet, *, source: str, model_url: str) -> None:
     wait_until(lambda: len(fleet.instances("serving", POOL)) == INSTANCES, "the instance serves")
 
 
-def run_on_every_instance(
+def run_on_every_instance[User](
     fleet: Fleet, scenario: Callable[[User], TaskHandle], *, new_user: Callable[[Fleet], User]
 ) -> None:
     """Repeat a scenario with new users, until each instance has run the turn that it returns."""

@@ -8,7 +8,7 @@ import itertools
 from collections.abc import Callable, Coroutine
 from functools import partial
 from random import Random
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from google.protobuf.message import Message
 
@@ -16,7 +16,6 @@ from coordinator.common.model.clock import Monotonic, WallMs
 from coordinator.common.model.errors import TimedOut
 from tests.sim.event_loop import SimLoop
 
-T = TypeVar("T")
 START_MS = 1_800_000_000_000
 CALL_S = 2.0
 
@@ -89,7 +88,7 @@ class Process:
     def spawn(self, work: Callable[..., Coroutine[Any, Any, object]], *arguments: object) -> None:
         self.loop.call_soon(lambda: self.loop.create_task(work(*arguments)))
 
-    async def call(self, target: Process, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def call[T](self, target: Process, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run work in another process. The request and the reply can be lost. Raises CoordinatorError."""
         kernel, reply = self.kernel, self.loop.create_future()
 

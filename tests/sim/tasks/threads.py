@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from coordinator.api.v1.replication_pb2 import Effects
 from coordinator.api.v1.task_pb2 import TaskSignal, TaskSubmission
@@ -36,7 +36,6 @@ from worker_agent.sdk.threads import ToolCall, UserApprovals, long_history_entry
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.store.tenant import Tenant
 
-T = TypeVar("T")
 THREAD = "main"
 TALKERS = ("ann", "bob")
 SUMMARY_LABEL = 0
@@ -212,7 +211,7 @@ class ThreadWorld(World):
             caller = partial(self.start, self.rng.choice(callers), self.rng.choice(TALKERS))
             self.at(self.rng.uniform(0, BUSY_S), caller)
 
-    async def _with_tenant(self, user: str, action: Callable[[Owner, Tenant], T]) -> T:
+    async def _with_tenant[T](self, user: str, action: Callable[[Owner, Tenant], T]) -> T:
         async def run(worker: Worker) -> T:
             owner = await worker.owners.at(key_hash(user))
             tenant = worker.owners.driver.apply(owner.tenant, user)

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from coordinator.api.v1.dispatch_pb2 import AttemptReply, OutboxMessage, TaskStatus
 from coordinator.api.v1.journal_pb2 import TaskRow
@@ -30,8 +30,6 @@ from worker_agent.tasks.owner.store.tenant import Tenant
 
 if TYPE_CHECKING:
     from tests.sim.tasks.world import World
-
-T = TypeVar("T")
 
 
 class _Catalog:
@@ -90,7 +88,7 @@ class Worker(Process):
     async def changed(self) -> None:
         await asyncio.sleep(0.1)
 
-    async def route(self, place: int, scope: object, run: Callable[[Any], Awaitable[T]], request: object) -> T:
+    async def route[T](self, place: int, scope: object, run: Callable[[Any], Awaitable[T]], request: object) -> T:
         try:
             return await run(locate_primary(cast(Any, self), place))
         except Reroute as reroute:
@@ -106,7 +104,7 @@ class Worker(Process):
         await self.owners.driver.ask(tenant, partial(owner.accept, task), is_change=True)
         return task.id
 
-    async def with_task(self, task_id: str, action: Callable[[Owner, Tenant, TaskRow], T]) -> T:
+    async def with_task[T](self, task_id: str, action: Callable[[Owner, Tenant, TaskRow], T]) -> T:
         owner = await self.owners.at(model.task_hash(task_id))
         return await self.owners.driver.ask(owner.table.gate_of(task_id), lambda: action(owner, *owner.find(task_id)))
 

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from coordinator.api.v1.catalog_pb2 import ON_BUSY_INTERRUPT
 from coordinator.api.v1.replication_pb2 import Effects
@@ -30,7 +30,6 @@ from tests.sim.tasks.worker import Worker
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.users.rows import erase_step
 
-T = TypeVar("T")
 BUSY_S = 15.0
 """How long there are submissions and faults."""
 KEPT_S = 40.0
@@ -162,7 +161,7 @@ class World(Kernel):
         workers = [worker for lo, hi, worker in self._routes if lo <= place < hi]
         return self.rng.choice(workers[-2:]) if self.rng.random() < 5 * self.trouble else workers[-1]
 
-    async def _ask(self, place: int, request: Callable[[Worker], Coroutine[Any, Any, T]]) -> T:
+    async def _ask[T](self, place: int, request: Callable[[Worker], Coroutine[Any, Any, T]]) -> T:
         while True:
             try:
                 return await self.client.call(worker := self.worker_at(place), partial(request, worker))

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.common.model import Monotonic, WallMs
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.core.control import interface
 from coordinator.core.control.shards.reports import Reports
 from tests.support.drivers.machine import MachineDriver
-
-ActionType = TypeVar("ActionType")
 
 
 class ControlDriver:
@@ -78,7 +74,7 @@ class ControlDriver:
         return self.tell(interface.ProposalEnded(proposal.token, None, error))
 
 
-def only(actions: list[interface.Action], kind: type[ActionType]) -> list[ActionType]:
+def only[ActionType](actions: list[interface.Action], kind: type[ActionType]) -> list[ActionType]:
     """Return the actions of one type."""
     return [action for action in actions if isinstance(action, kind)]
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from copy import copy
 from functools import partial
 from random import Random
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from coordinator.api.v1 import dispatch_pb2
 from coordinator.api.v1.catalog_pb2 import Catalog, PipelineDefinition, PipelineStage, TaskDefinition
@@ -37,7 +37,6 @@ from worker_agent.tasks.owner.node import TaskNode
 from worker_agent.tasks.owner.requests import Probe
 from worker_agent.tasks.owner.store.tenant import RowBatch, Tenant
 
-T = TypeVar("T")
 POOL, SUSPECT_S, STEP_S, DAY_S = "default", 3.0, 0.5, 86_400
 NAMES = ("work", "chat", "second")
 _STAGES = [PipelineStage(task="work"), PipelineStage(task="second", parameter="n", buffer=2)]
@@ -48,7 +47,7 @@ CATALOG = Catalog(
 )
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
+def run[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that waits for nothing but its next turn."""
     try:
         while True:
@@ -93,7 +92,7 @@ class Attempt:
     def finish(self, outcome: str = "SUCCEEDED", *, write: dict[str, Any] | None = None, **result: Any) -> str:
         """End the attempt, and return its task's id. `write` has other fields of the last write."""
         self._fleet.assigned.remove(self)
-        fields = ({"changes": {}} if outcome == "SUCCEEDED" else {}) | (write or {})
+        fields: dict[str, Any] = ({"changes": {}} if outcome == "SUCCEEDED" else {}) | (write or {})
         self.write(result={"outcome": f"ATTEMPT_OUTCOME_{outcome}", **result}, **fields)
         return self.task_id
 
@@ -214,12 +213,12 @@ class Worker:
         self.node.end_probe(job.instance)
         return True
 
-    def apply(self, event: Callable[..., T], *arguments: Any) -> T:
+    def apply[T](self, event: Callable[..., T], *arguments: Any) -> T:
         result = event(*arguments)
         self.commit()
         return result
 
-    async def ask(self, tenant: Tenant, event: Callable[[], T]) -> T:
+    async def ask[T](self, tenant: Tenant, event: Callable[[], T]) -> T:
         return self.apply(event)
 
     def spawn(self, owner: Owner, work: Coroutine[Any, Any, None]) -> None:

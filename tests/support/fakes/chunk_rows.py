@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterable
 from contextlib import closing
+from typing import cast
 
 from worker_agent.cluster.storage.chunks import TABLES, attached
 from worker_agent.cluster.storage.codec import (
@@ -44,7 +45,7 @@ def unpack_rows(packed: bytes) -> list[Row]:
     """Return a chunk's rows in store order."""
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection, attached(connection, packed):
         return [
-            (table, *row)
+            cast(Row, (table, *row))
             for table, name in ((TABLE_ENTRIES, "entries"), (TABLE_REQUESTS, "requests"))
             for _, *row, _ in connection.execute(f"SELECT * FROM chunk.{name} ORDER BY rowid").fetchall()
         ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from coordinator.common.console.session import Client, Session
+from coordinator.common.console.session import Session
 from coordinator.common.rpc.connection import Connection
 from coordinator.features.cron.client import CronClient
 
@@ -17,6 +17,6 @@ class FakeSession(Session):
         super().__init__()
         self._cluster = cluster
 
-    def client(self, namespace: Callable[[Connection], Client]) -> Client:
+    def client[Client](self, namespace: Callable[[Connection], Client]) -> Client:
         fake: Client = self._cluster.cron if namespace in {CronClient} else self._cluster
         return fake

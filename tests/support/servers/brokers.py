@@ -7,7 +7,7 @@ import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from redis import Redis, RedisError
 
@@ -128,11 +128,10 @@ class RabbitServer(_Server):
 
 
 Broker = RedisServer | RabbitServer
-B = TypeVar("B", bound=Broker)
 
 
 @contextmanager
-def running(broker: B) -> Iterator[B]:
+def running[B: Broker](broker: B) -> Iterator[B]:
     """Start a broker and kill it on exit."""
     try:
         broker.start()

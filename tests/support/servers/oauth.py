@@ -147,7 +147,7 @@ class OAuthServer:
     def _add_grants(self) -> None:
         server = self
 
-        class CodeGrant(grants.AuthorizationCodeGrant):  # type: ignore[misc]
+        class CodeGrant(grants.AuthorizationCodeGrant):
             TOKEN_ENDPOINT_AUTH_METHODS = _AUTH_METHODS
 
             def save_authorization_code(self, code: str, request: Any) -> None:
@@ -165,7 +165,7 @@ class OAuthServer:
             def authenticate_user(self, consent: Consent) -> Consent:
                 return consent
 
-        class RefreshGrant(grants.RefreshTokenGrant):  # type: ignore[misc]
+        class RefreshGrant(grants.RefreshTokenGrant):
             TOKEN_ENDPOINT_AUTH_METHODS = _AUTH_METHODS
 
             def authenticate_refresh_token(self, token: str) -> Consent | None:

@@ -14,7 +14,6 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from tools.benchmarks.state.systems import NotAcknowledged, Store
 
@@ -25,8 +24,6 @@ FILL_CLIENTS = 4
 READ_ATTEMPTS = 20
 READ_AGAIN_S = 0.5
 PADDING = random.Random(1).randbytes(VALUE_BYTES - COUNTER_BYTES)
-
-Item = TypeVar("Item")
 
 
 def value_of(counter: int) -> bytes:
@@ -154,7 +151,7 @@ async def read_all(store: Store, numbers: int) -> dict[int, bytes | None]:
     return found
 
 
-def batches(items: Sequence[Item]) -> Iterator[Sequence[Item]]:
+def batches[Item](items: Sequence[Item]) -> Iterator[Sequence[Item]]:
     """Split the items into batches of BATCH."""
     for first in range(0, len(items), BATCH):
         yield items[first : first + BATCH]

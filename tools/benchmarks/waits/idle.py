@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import TypeVar
 
 import psutil
 
@@ -16,9 +15,6 @@ from coordinator.local.local_cluster import LocalCluster, WaitTimeout, wait_unti
 from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.turn.systems import TurnError
 from worker_agent.cluster.telemetry.resources import own_bytes
-
-Item = TypeVar("Item")
-Outcome = TypeVar("Outcome")
 
 PER_USER = 10
 BATCH = 500
@@ -138,6 +134,6 @@ def _user(number: int) -> str:
     return f"user{number // PER_USER}"
 
 
-def _each(function: Callable[[Item], Outcome], items: Sequence[Item]) -> list[Outcome]:
+def _each[Item, Outcome](function: Callable[[Item], Outcome], items: Sequence[Item]) -> list[Outcome]:
     with ThreadPoolExecutor(THREADS) as pool:
         return list(pool.map(function, items))

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import base64
 import hmac
-from typing import TypeVar
 
 import msgspec
 from cryptography.fernet import Fernet, InvalidToken
 
 from coordinator.common.model.errors import Forbidden
-
-T = TypeVar("T")
 
 
 class Seal:
@@ -34,7 +31,7 @@ class Seal:
             token = self._fernet.encrypt_at_time(data, issued_ms // 1000)
         return token.decode().rstrip("=")
 
-    def open(self, sealed: str, kind: type[T], *, age_s_max: int | None = None) -> T:
+    def open[T](self, sealed: str, kind: type[T], *, age_s_max: int | None = None) -> T:
         """Decrypt a string from `close`. Raises Forbidden if it is invalid, or older than `age_s_max`."""
         padding = "=" * (-len(sealed) % 4)
         try:

@@ -16,7 +16,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from coordinator.api.v1.blob_pb2 import BlobChunk, BlobHead, BlobHolder, BlobUsage
@@ -42,8 +41,6 @@ from worker_agent.cluster.blobs.bucket import Bucket
 from worker_agent.cluster.state.core import StateCore
 from worker_agent.cluster.state.operations import request_deadline_s
 from worker_agent.cluster.state.routing import Routing
-
-T = TypeVar("T")
 
 BLOB_COST_BYTES = 16 << 10
 PART_COST_BYTES = 4 << 10
@@ -312,7 +309,7 @@ class BlobRows:
         )
         return (await self._core.write(request, _scope(request.ByteSize(), bool(request_id)))).version
 
-    async def _edit(
+    async def _edit[T](
         self, owner: str, blob_id: str, change: Callable[[_Edit], Awaitable[T]], generation: int | None = None
     ) -> T:
         async with self._locks.setdefault(owner, asyncio.Lock()):

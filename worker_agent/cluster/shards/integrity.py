@@ -19,7 +19,6 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 from coordinator.api.v1 import session_pb2
 from coordinator.common.model import Monotonic
@@ -38,7 +37,6 @@ RETRY_DELAY_S = 0.1
 RECHECK_S = 5.0
 """Interval at which a shard's only in-sync replica rereads a corrupt batch, to see whether it has been repaired."""
 
-Result = TypeVar("Result")
 
 _log = logging.getLogger(__name__)
 
@@ -172,7 +170,7 @@ class StoreIntegrity:
                 await self._query(lambda queue: queue.call(ShardStore.drop_applied_log))
             await asyncio.sleep(RECHECK_S)
 
-    async def _query(self, query: Callable[[StoreQueue], Awaitable[Result]]) -> Result | None:
+    async def _query[Result](self, query: Callable[[StoreQueue], Awaitable[Result]]) -> Result | None:
         """Run `query` on the store's queue. Returns None if the store is unavailable or corrupt."""
         queue = self._queue()
         if queue is None:

@@ -23,7 +23,7 @@ import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from coordinator.api.v1 import state_pb2
 from coordinator.common.config.settings import StateSettings
@@ -59,8 +59,6 @@ from worker_agent.cluster.state.writes import (
 )
 from worker_agent.cluster.storage.interface import Reader
 
-Response = TypeVar("Response", state_pb2.ReadResponse, state_pb2.ScanResponse, state_pb2.DescribeUserResponse)
-Result = TypeVar("Result")
 Submitted = asyncio.Future[int]
 
 LOCAL_TIMEOUT_S = 5.0
@@ -175,7 +173,7 @@ class StateCore:
 
         await self.send_snapshot(from_hash, scope, batches, send)
 
-    async def send_snapshot(
+    async def send_snapshot[Result](
         self,
         from_hash: int,
         scope: Routing,
@@ -255,7 +253,7 @@ class StateCore:
         user_state.check_scan(request)
         return self._try_query(request, lambda reader: user_state.scan(request, reader))
 
-    def _try_query(
+    def _try_query[Response: (state_pb2.ReadResponse, state_pb2.ScanResponse, state_pb2.DescribeUserResponse)](
         self, request: state_pb2.ReadRequest | state_pb2.ScanRequest, query: Callable[[Reader], Response]
     ) -> Response | None:
         if request.stale and (stale := self._stale_read(request.user, query)) is not None:
@@ -290,7 +288,9 @@ class StateCore:
 
     # Local reads
 
-    def _stale_read(self, user: str, query: Callable[[Reader], Response]) -> Response | None:
+    def _stale_read[Response: (state_pb2.ReadResponse, state_pb2.ScanResponse, state_pb2.DescribeUserResponse)](
+        self, user: str, query: Callable[[Reader], Response]
+    ) -> Response | None:
         """Read this replica's applied rows and report their age. Returns None if it cannot serve stale reads."""
         shard = self._locate(user)
         if isinstance(shard, Elsewhere) or shard.reader is None or (age_s := shard.stale_age_s()) is None:
@@ -304,7 +304,9 @@ class StateCore:
             response.age_s = age_s
         return response
 
-    async def _linearizable_read(self, shard: HostedShard, query: Callable[[Reader], Result], scope: Routing) -> Result:
+    async def _linearizable_read[Result](
+        self, shard: HostedShard, query: Callable[[Reader], Result], scope: Routing
+    ) -> Result:
         if shard.may_read() and shard.reader is not None:
             with _report_corruption(shard):
                 response = query(shard.reader)

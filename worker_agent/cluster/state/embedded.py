@@ -8,7 +8,6 @@ up for every call, so a store stays open across splits and merges.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
 
 from coordinator.common.model import key_hash
 from coordinator.common.model.errors import CorruptData, NotPrimary, TooFewReplicas
@@ -16,7 +15,6 @@ from worker_agent.cluster.state.interface import Elsewhere, HostedShard, ShardHo
 from worker_agent.cluster.state.writes import encode_record
 from worker_agent.cluster.storage.interface import Reader
 
-T = TypeVar("T")
 FENCE_ROW = "~fence"
 
 
@@ -106,7 +104,7 @@ class EmbeddedStore:
             )
 
 
-def _read(shard: HostedShard, query: Callable[[Reader], T]) -> T:
+def _read[T](shard: HostedShard, query: Callable[[Reader], T]) -> T:
     try:
         if shard.reader is not None:
             return query(shard.reader)

@@ -17,7 +17,7 @@ import enum
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from coordinator.common.model.errors import (
     CoordinatorError,
@@ -40,8 +40,6 @@ RETRY_DELAY_S = 0.05
 HELD_MAX = 10_000
 HELD_BYTES_MAX = 64 << 20
 """Limits on the number and total size of requests waiting for a shard. Further requests fail with Overloaded."""
-
-Response = TypeVar("Response")
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,7 +182,7 @@ class Router:
         """The number of requests that are waiting for their shard to become available."""
         return len(self._waiting)
 
-    async def route(
+    async def route[Response](
         self,
         key_hash: int,
         scope: Routing,
@@ -229,7 +227,7 @@ class Router:
         if not isinstance(route, Forward | Hold | NotPrimary):
             await self._wait(scope, RETRY_DELAY_S, rejection)
 
-    async def _attempt(
+    async def _attempt[Response](
         self,
         key_hash: int,
         scope: Routing,

@@ -24,7 +24,7 @@ from concurrent.futures import Executor
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar, assert_never, cast
+from typing import Any, assert_never, cast
 
 from msgspec import structs
 
@@ -58,7 +58,6 @@ HUNG_WRITE_FACTOR = 0.75
 replica, because its users then also wait for its lease: 2.25 s, a heartbeat and 1.9 s are less than 5 s.
 """
 
-Result = TypeVar("Result")
 
 _log = logging.getLogger(__name__)
 
@@ -135,7 +134,7 @@ class StoreQueue:
         else:
             self._queued.append(operation)
 
-    async def call(self, function: Callable[[ShardStore], Result], *, flushes: bool = True) -> Result | None:
+    async def call[Result](self, function: Callable[[ShardStore], Result], *, flushes: bool = True) -> Result | None:
         """Run `function(store)` in queue order and return its result, or None if it was dropped. Errors propagate.
 
         With `flushes`, the buffer is flushed first, unless the store is failing.
@@ -148,7 +147,9 @@ class StoreQueue:
         await asyncio.wait([future])
         return None if future.cancelled() else cast("Result", future.result())
 
-    async def read(self, function: Callable[[ShardStore], Result], pool: Executor | None = None) -> Result | None:
+    async def read[Result](
+        self, function: Callable[[ShardStore], Result], pool: Executor | None = None
+    ) -> Result | None:
         """Like `call`, for a long read that opens its own connection. Later operations do not wait for it."""
         if not await self.call(lambda store: True) or self._is_closed or self._reopen_task is not None:
             return None
@@ -330,7 +331,7 @@ class StoreQueue:
             return operation.flushes and not self._has_failed
         return not isinstance(operation, operations.SeeEpoch | operations.ReadLog)
 
-    def _timed(self, write: Callable[[], Result]) -> Result:
+    def _timed[Result](self, write: Callable[[], Result]) -> Result:
         self._writing_since = self._loop.time()
         try:
             return write()

@@ -155,10 +155,11 @@ class ResourceSampler:
         if lines:
             tcp = dict(zip(*lines, strict=True))
             lost, packets = int(tcp["RetransSegs"]), int(tcp["OutSegs"])
-        else:
-            total = psutil.net_io_counters()
+        elif total := psutil.net_io_counters():
             lost = total.dropin + total.dropout + total.errin + total.errout
             packets = total.packets_recv + total.packets_sent
+        else:
+            return  # The machine has no network interface.
         lost_per_s, packets_per_s = self._rate("lost", lost), self._rate("packets", packets)
         if packets_per_s:
             yield "packet_loss", _percent(lost_per_s, max(packets_per_s, PACKETS_MIN / self._elapsed_s))

@@ -24,7 +24,7 @@ import msgspec
 from coordinator.common.model import errors
 from coordinator.fleet.tasks.model import ERROR_CHARS_MAX
 from worker_agent.common.link.frames import FrameProtocol
-from worker_agent.common.protocol.requests import R, Request, Response
+from worker_agent.common.protocol.requests import Request, Response
 
 ENDPOINT_VARIABLE = "TASK_EXECUTOR_ENDPOINT"
 """The environment variable that tells a handler process how to reach the executor, as "PORT:TOKEN".
@@ -104,7 +104,7 @@ class RuntimeChannel(FrameProtocol):
         """The number of serving tasks that have not started yet. `serve_at_once` must not overtake them."""
         self._owner: asyncio.Task[Any] | None = None
 
-    def call(self, request: Request[R], key: int = 0, *, is_interruptible: bool = False) -> asyncio.Future[R]:
+    def call[R](self, request: Request[R], key: int = 0, *, is_interruptible: bool = False) -> asyncio.Future[R]:
         """Call the other end. The future raises CoordinatorError or ChannelClosed.
 
         Cancelling the future stops the work at the other end only if the call `is_interruptible`.

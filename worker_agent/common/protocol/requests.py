@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable
 from dataclasses import dataclass, field
-from typing import Any, Generic, Literal, NamedTuple, NewType, Protocol, TypeAlias, TypeVar, cast
+from typing import Any, Literal, NamedTuple, NewType, Protocol, TypeAlias, cast
 
 import msgspec
 
@@ -17,13 +17,11 @@ from coordinator.fleet.tasks.model import Priority
 from coordinator.fleet.tasks.model_calls import ModelCall
 from worker_agent.common.protocol.settings import CacheTuning
 
-R = TypeVar("R")
-
 Response = NewType("Response", object)
 """A result that mypy has checked against its request. Only `Request.respond` creates one."""
 
 
-class Request(msgspec.Struct, Generic[R], array_like=True, tag=True):
+class Request[R](msgspec.Struct, array_like=True, tag=True):
     """A call whose result has type R. Its fields have types that msgspec can validate."""
 
     def respond(self, result: R) -> Response:
@@ -683,5 +681,5 @@ RuntimeRequest: TypeAlias = (
 class Runtime(Protocol):
     """Performs the effects of one attempt."""
 
-    def call(self, request: Request[R]) -> Awaitable[R]:
+    def call[R](self, request: Request[R]) -> Awaitable[R]:
         """Perform a `RuntimeRequest` and return its result."""

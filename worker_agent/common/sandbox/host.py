@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from coordinator.common.runtime.shielding import shield
 from worker_agent.common.process.restrictions.paths import is_within
@@ -33,7 +33,6 @@ from worker_agent.common.sandbox.processes import TASKS_MAX, Processes
 if sys.platform == "linux":
     import resource
 
-T = TypeVar("T")
 
 SAMPLE_INTERVAL_S = 0.1
 IDLE_SAMPLE_INTERVAL_S = 1.0
@@ -185,7 +184,7 @@ class Sandbox:
         self._charged = _Usage(charged.cpu_s + cpu_s, charged.disk_mb + disk_mb, usage.kills)
         return self._account.throttle({"program_cpu_s": cpu_s, "disk_mb": disk_mb}, pause_s)
 
-    def _in_thread(self, function: Callable[[], T]) -> Awaitable[T]:
+    def _in_thread[T](self, function: Callable[[], T]) -> Awaitable[T]:
         return asyncio.get_running_loop().run_in_executor(self._thread, function)
 
     # These run in the sandbox's thread.

@@ -6,7 +6,7 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from uuid import uuid4
 
 from coordinator.common.model.invisible import reveal_in_json
@@ -20,8 +20,6 @@ from worker_agent.sdk.adapter import Adapter, ToolCall
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.internals import Internals
 from worker_agent.sdk.steps import Step
-
-T = TypeVar("T")
 
 DENIED = "This tool call was not approved."
 """The result text of a denied tool call. It does not say who denied it, since staff or a timeout may have decided."""
@@ -139,7 +137,7 @@ async def ask_page(ctx: Context, call: ToolCall, *, turn: TurnLog | None = None)
     return result
 
 
-async def together(calls: Iterable[Awaitable[T]]) -> list[T]:
+async def together[T](calls: Iterable[Awaitable[T]]) -> list[T]:
     """Await all calls at once. If one fails, cancel the others."""
     branches = [asyncio.ensure_future(each) for each in calls]
     try:

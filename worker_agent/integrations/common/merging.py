@@ -7,17 +7,16 @@ messages come from the transcript, in the format of Chat Completions, and are co
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Generic
 
 from worker_agent.common.conversation.history import Turn, is_unasked
 from worker_agent.common.conversation.tool_results import OUTCOME_UNKNOWN
 from worker_agent.common.conversation.valid_calls import repair_calls
 from worker_agent.runtime.attachments import file_label, positions_with_content, text_message
 from worker_agent.runtime.history import ThreadHistory
-from worker_agent.runtime.llm.dialect import CHAT, Dialect, Json, M
+from worker_agent.runtime.llm.dialect import CHAT, Dialect, Json
 
 
-class TurnMerger(Generic[M]):
+class TurnMerger[M]:
     """Builds the messages of the earlier turns for one prompt. Call `merge` for each turn, oldest first.
 
     Args:

@@ -107,7 +107,7 @@ class StreamedRun:
         start = await self._open(current, items, stream=stream)
         session = self._session
         agent = self._agent
-        options = self._options | {"session": session}
+        options: dict[str, Any] = self._options | {"session": session}
         denials: Denials | None = None
         failing_once = Adapter(self._ctx).failing_once
         try:

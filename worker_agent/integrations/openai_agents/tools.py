@@ -6,7 +6,7 @@ import json
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import agents
 from agents import FunctionTool
@@ -35,8 +35,6 @@ from worker_agent.sdk.adapter import Adapter, ToolCall
 from worker_agent.sdk.context import current_context, held_calls
 from worker_agent.sdk.front_end import FrontEnd
 from worker_agent.sdk.steps import Step
-
-Tool = TypeVar("Tool", bound=FunctionTool)
 
 _REPEATABLE = "_is_repeatable"
 _OPTIONS = "_step_options"
@@ -88,7 +86,7 @@ def front_end_tools(front_end: FrontEnd | None) -> list[FunctionTool]:
     return tools
 
 
-def step_options(**options: Any) -> Callable[[Tool], Tool]:
+def step_options[Tool: FunctionTool](**options: Any) -> Callable[[Tool], Tool]:
     """Give a function tool's step options. Put this above `@function_tool`.
 
     Args:
@@ -102,7 +100,7 @@ def step_options(**options: Any) -> Callable[[Tool], Tool]:
     return decorate
 
 
-def repeatable(tool: Tool) -> Tool:
+def repeatable[Tool: FunctionTool](tool: Tool) -> Tool:
     """Run a function tool outside a step, and therefore again in every replay. Put this above `@function_tool`.
 
     Such a tool may change `ctx.state`, wait, and put anything into the run's context. It must be deterministic, like a

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic_ai import messages as parts
 from pydantic_ai.models import Model
@@ -17,8 +17,6 @@ from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.fitting import ConversationSource, Fitting
 from worker_agent.sdk.context import current_context
 from worker_agent.sdk.internals import Internals
-
-T = TypeVar("T")
 
 
 class Correcting(WrapperModel):
@@ -42,7 +40,7 @@ class Correcting(WrapperModel):
 
             yield await self._send(open_stream, messages)
 
-    async def _send(
+    async def _send[T](
         self, call: Callable[[list[parts.ModelMessage]], Awaitable[T]], messages: list[parts.ModelMessage]
     ) -> T:
         ctx = current_context()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import TypeVar
 
 from pydantic_ai import UserError
 
@@ -21,15 +20,13 @@ from worker_agent.runtime.llm.outages import classify
 from worker_agent.sdk.context import current_context
 from worker_agent.sdk.internals import Internals
 
-T = TypeVar("T")
-
 CONFIGURED_MODEL_ID = "configured"
 
 tried_model = ContextVar("tried_model", default="")
 """The name of the model that `with_fallbacks` is trying, or "" outside that function."""
 
 
-async def with_fallbacks(request: Callable[[], Awaitable[T]], retract: Callable[[], None] = lambda: None) -> T:
+async def with_fallbacks[T](request: Callable[[], Awaitable[T]], retract: Callable[[], None] = lambda: None) -> T:
     """Call `request` with each model of `[llm]` in `tried_model`, until one answers."""
 
     async def ask(model: str) -> T:

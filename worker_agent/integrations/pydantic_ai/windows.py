@@ -7,7 +7,7 @@ import codecs
 import os
 import socket
 from collections.abc import Callable, Collection
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from pydantic_ai import RunContext, Tool, ToolDefinition, ToolFailed
@@ -18,8 +18,6 @@ from coordinator.windows.broker.client import Broker, BrokerFailed
 from worker_agent.runtime.metering.prompts import cut
 from worker_agent.sdk.adapter import Adapter
 from worker_agent.sdk.context import Context, current_context
-
-T = TypeVar("T")
 
 OUTPUT_CHARS_MAX = 20_000
 
@@ -116,7 +114,7 @@ async def _this_machine() -> str:
     return socket.gethostname() if os.name == "nt" else ""
 
 
-async def _call(request: Callable[[], T]) -> T:
+async def _call[T](request: Callable[[], T]) -> T:
     """Make a blocking request to a broker. Raises ToolFailed, with words that the model can pass on."""
     ctx = current_context()
     if await _this_machine() != _machines[ctx]:

@@ -16,7 +16,7 @@ import logging
 import zlib
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime.background import BackgroundTasks
@@ -31,8 +31,7 @@ from worker_agent.runtime.browser.tabs import Tab
 if TYPE_CHECKING:
     from playwright.async_api import Page
 
-T = TypeVar("T")
-_Lender = Callable[[Sessions], contextlib.AbstractAsyncContextManager[T]]
+type _Lender[T] = Callable[[Sessions], contextlib.AbstractAsyncContextManager[T]]
 
 OPEN_ATTEMPTS_MAX = 3
 
@@ -116,7 +115,7 @@ class BrowserPool:
                 yield tab
 
     @contextlib.asynccontextmanager
-    async def _borrow(self, owner: str, lender: _Lender[T], *, depth: int) -> AsyncIterator[T]:
+    async def _borrow[T](self, owner: str, lender: _Lender[T], *, depth: int) -> AsyncIterator[T]:
         slot = zlib.crc32(owner.encode()) % self.settings.browsers
         free_tabs = self._tabs[slot, depth]
         for attempts_left in reversed(range(OPEN_ATTEMPTS_MAX)):
@@ -142,7 +141,7 @@ class BrowserPool:
             if not attempts_left or isinstance(result, ConfigError):
                 raise result
 
-    async def _lend(
+    async def _lend[T](
         self,
         browser: _PooledBrowser,
         lender: _Lender[T],

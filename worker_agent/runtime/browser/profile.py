@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import secrets
 from collections.abc import Callable, Mapping
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -19,7 +19,6 @@ from coordinator.common.model.errors import VersionConflict
 from worker_agent.common.protocol.requests import ReadBrowserProfile, Runtime, WriteBrowserProfile
 from worker_agent.runtime.browser.sites import are_related, site_of
 
-T = TypeVar("T")
 Cookie = dict[str, Any]
 """In Playwright's form."""
 Storage = dict[str, str]
@@ -139,24 +138,24 @@ def cookie_key(cookie: Mapping[str, Any]) -> str:
     return " ".join([cookie["domain"], cookie["path"], cookie["name"], cookie.get("partitionKey") or ""])
 
 
-def changes_between(before: Mapping[str, T], after: Mapping[str, T]) -> dict[str, T | None]:
+def changes_between[T](before: Mapping[str, T], after: Mapping[str, T]) -> dict[str, T | None]:
     """Return the entries that differ, with None for a deleted one."""
     return {key: after.get(key) for key in {**before, **after} if before.get(key) != after.get(key)}
 
 
-def apply_changes(mapping: dict[str, T], changes: Mapping[str, T | None]) -> None:
+def apply_changes[T](mapping: dict[str, T], changes: Mapping[str, T | None]) -> None:
     """Apply the result of `changes_between`. What another tab has changed in other entries stays."""
     for key, value in changes.items():
         _put_last(mapping, key, value)
 
 
-def _put_last(mapping: dict[str, T], key: str, value: T | None) -> None:
+def _put_last[T](mapping: dict[str, T], key: str, value: T | None) -> None:
     mapping.pop(key, None)
     if value is not None:
         mapping[key] = value
 
 
-def _keep_last(mapping: dict[str, T], count: int) -> None:
+def _keep_last[T](mapping: dict[str, T], count: int) -> None:
     for key in list(mapping)[:-count]:
         del mapping[key]
 
@@ -171,7 +170,7 @@ class ProfileStore:
         """Return the profile as it is now."""
         return _decode(await self._read_row())
 
-    async def update(self, change: Callable[[Profile], T]) -> T:
+    async def update[T](self, change: Callable[[Profile], T]) -> T:
         """Let a function change the profile in place, and return its result once that is durable.
 
         After a conflict with another task of the user, it is called again.

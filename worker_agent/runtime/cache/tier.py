@@ -9,7 +9,6 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import cached_property
-from typing import TypeVar
 
 from coordinator.common.model.clock import Clock
 from coordinator.common.runtime.shielding import shield
@@ -21,7 +20,6 @@ PROBE_INTERVAL_S = 0.5
 QUEUED_WRITES_MAX = 128
 _EXPIRY_BYTES = 8
 
-T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -84,7 +82,7 @@ class Tier:
             await self._call(self._queued.popleft())
         self._writer = None
 
-    async def _call(self, operation: Callable[[], Awaitable[T]]) -> T | None:
+    async def _call[T](self, operation: Callable[[], Awaitable[T]]) -> T | None:
         if not self.is_up:
             return None
         try:

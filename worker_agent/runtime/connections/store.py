@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable
-from typing import TypeVar
 
 from coordinator.api.v1.connection_pb2 import ConnectionRow, ConnectionWrite
 from coordinator.common.model.errors import VersionConflict
 from worker_agent.common.protocol.requests import ReadConnection, Runtime, WriteConnection
-
-T = TypeVar("T")
 
 
 class ConnectionStore:
@@ -25,7 +22,7 @@ class ConnectionStore:
         encoded = await self._runtime.call(ReadConnection(self._name))
         return ConnectionRow.FromString(bytes.fromhex(encoded))
 
-    async def update(self, change: Callable[[ConnectionRow], T]) -> T:
+    async def update[T](self, change: Callable[[ConnectionRow], T]) -> T:
         """Let a function change the row in place, and return its result once that is durable.
 
         After a conflict, as with a browser's return or an operator's disconnection, it is called again.

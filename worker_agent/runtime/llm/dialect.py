@@ -10,14 +10,13 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any, Generic, Literal, TypeAlias, TypeVar
+from typing import Any, Literal, TypeAlias
 
 from worker_agent.common.conversation.budget import MESSAGE_TOKENS, fair_share, first_kept, shorten
 from worker_agent.common.conversation.history import LEFT_OUT, SUMMARY_OPENING
 from worker_agent.runtime.llm.messages import estimate_tokens, shortened
 from worker_agent.runtime.metering.message_text import is_file
 
-M = TypeVar("M")
 Json: TypeAlias = dict[str, Any]
 Role = Literal["system", "user", "assistant", "tool"]
 
@@ -28,7 +27,7 @@ _PDF_URL = "data:application/pdf;base64,"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Dialect(Generic[M]):
+class Dialect[M]:
     """How to read and make the messages of one framework."""
 
     from_chat: Callable[[Sequence[Json]], list[M]]

@@ -19,17 +19,14 @@ import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Generic, TypeVar
 
 from worker_agent.common.model_errors import BAD_REQUEST_STATUSES, ModelRefusal, says_too_long
-from worker_agent.runtime.llm.dialect import Dialect, M
+from worker_agent.runtime.llm.dialect import Dialect
 from worker_agent.runtime.llm.documents import DocumentTexts
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.outages import find_outage
 from worker_agent.runtime.llm.refused import Refusals, file_digest
 from worker_agent.runtime.resources import Resources
-
-T = TypeVar("T")
 
 BUDGET_TOKENS_MIN = 256
 _NOT_FOUND_STATUS = 404
@@ -66,7 +63,7 @@ class ConversationSource:
         self.capacities[model] = Capacity(window_tokens * 3 // 4, takes_documents)
 
 
-class Fitting(Generic[M]):
+class Fitting[M]:
     """Shortens or simplifies the prompt of one model call until the model accepts it.
 
     Args:
@@ -94,7 +91,7 @@ class Fitting(Generic[M]):
         """Whether `fit` may change anything."""
         return bool(self._suspected or self._capacity.budget_tokens or not self._capacity.takes_documents)
 
-    async def send(self, prompt: Sequence[M], call: Callable[[list[M]], Awaitable[T]]) -> T:
+    async def send[T](self, prompt: Sequence[M], call: Callable[[list[M]], Awaitable[T]]) -> T:
         """Return the result of a call with as much of a prompt as the model accepts. Raises what `call` raises."""
         fitted = await self.fit(prompt)
         while True:

@@ -16,14 +16,12 @@ from contextvars import copy_context
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from worker_agent.common.process.bytecode import BYTECODE_VARIABLE
 from worker_agent.common.process.exec_limited import command_line
 from worker_agent.runtime.metering.attribution import current_owner
 from worker_agent.runtime.parsing.turns import UserTurns
-
-T = TypeVar("T")
 
 CPU_S_MAX = 10
 ELAPSED_S_MAX = 60
@@ -47,7 +45,7 @@ class Output(NamedTuple):
     """It timed out or was killed, as on a busy machine. The same input may succeed next time."""
 
 
-def in_turn(work: Callable[[], T], *, user: str = "") -> Future[T]:
+def in_turn[T](work: Callable[[], T], *, user: str = "") -> Future[T]:
     """Call a function that uses `run_program`, once it is a user's turn. The default is the running task's user."""
     task_user: str = getattr(current_owner.get().context, "user", "")
     return _turns.submit(user or task_user, partial(copy_context().run, work))

@@ -6,9 +6,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import Any, NamedTuple
 
 
 class _Job(NamedTuple):
@@ -25,7 +23,7 @@ class UserTurns:
         self._jobs: dict[str, deque[_Job]] = {}
         """By user. Only the first of each has been given to the threads."""
 
-    def submit(self, user: str, work: Callable[[], T]) -> Future[T]:
+    def submit[T](self, user: str, work: Callable[[], T]) -> Future[T]:
         """Queue a job. Cancelling its future drops it, unless it has started."""
         job = _Job(work, Future())
         with self._lock:

@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from worker_agent.runtime.invoke import current_caller
-
-T = TypeVar("T")
 
 started_tasks: ContextVar[set[asyncio.Task[Any]] | None] = ContextVar("started_tasks", default=None)
 """Collects the asyncio tasks that a handler starts. It is None in a step, where a client may start a shared one."""
@@ -60,7 +58,7 @@ class Branches:
         self._unwound_by: BaseException | None = None
         self._has_cancelled_root = False
 
-    async def block(self, future: asyncio.Future[T]) -> T:
+    async def block[T](self, future: asyncio.Future[T]) -> T:
         """Await a future in such a way that `unwind` or `release` can interrupt the wait."""
         if self._unwound_by:
             raise self._unwound_by

@@ -11,7 +11,7 @@ from typing import NoReturn
 
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import is_large, load_value, store_value
-from worker_agent.common.protocol.requests import R, Request, Runtime
+from worker_agent.common.protocol.requests import Request, Runtime
 from worker_agent.errors import NonDeterministic, Suspended
 from worker_agent.runtime.locations import locate_call
 from worker_agent.runtime.replay.branches import Branches
@@ -56,7 +56,7 @@ class RequiredRequests:
         self._runtime = runtime
         self._fatal = fatal
 
-    async def call(self, request: Request[R]) -> R:
+    async def call[R](self, request: Request[R]) -> R:
         """Make a request. If it fails, the attempt ends even if the handler catches the error."""
         reply = self._runtime.call(request)
         try:

@@ -7,14 +7,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec import Struct
 
 from coordinator.fleet.tasks.model import CLASSES, Priority
 from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
-
-Key = TypeVar("Key", bound=Hashable)
 
 DELAYED = "delayed"
 """The `RestingKey.kind` of a task that is not due yet."""
@@ -125,7 +123,7 @@ class TaskCounts:
         add_count(self.by_queue_and_user, (queue, user), change)
 
 
-def add_count(counts: Counter[Key], key: Key, change: int) -> None:
+def add_count[Key: Hashable](counts: Counter[Key], key: Key, change: int) -> None:
     """Change a count, and forget it at zero, because users are unlimited in number."""
     count = counts.get(key, 0) + change
     if count:

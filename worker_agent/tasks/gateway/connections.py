@@ -92,8 +92,9 @@ class ConnectionRoutes:
             raise InvalidRequest("the callback needs either a code or an error")
         state = query.get("state", "")
         message = task_pb2.ReceiveAuthorizationRequest(name=model.check_name(name), state=state, response=response)
-        received: task_pb2.ReceiveAuthorizationResponse
-        received = await self._router.call(model.turn_of_state(state), "ReceiveAuthorization", message)
+        received: task_pb2.ReceiveAuthorizationResponse = await self._router.call(
+            model.turn_of_state(state), "ReceiveAuthorization", message
+        )
         return received
 
     async def _exchange(self, name: str, received: task_pb2.ReceiveAuthorizationResponse) -> str:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from aiohttp import web
 
 from coordinator.common.model.errors import (
@@ -17,8 +15,6 @@ from worker_agent.cluster.blobs.service import check_may_name
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.responses import json_response
 from worker_agent.tasks.gateway.routes import TaskRoutes, audited, parse_query
-
-BlobQuery = TypeVar("BlobQuery", bound=schema.BlobQuery)
 
 
 class BlobRoutes:
@@ -60,7 +56,9 @@ class BlobRoutes:
         await store.set_name(request.match_info["name"], None)
         return web.Response(status=204)
 
-    async def _authorize(self, request: web.Request, kind: type[BlobQuery]) -> tuple[RemoteBlobs, BlobQuery]:
+    async def _authorize[BlobQuery: schema.BlobQuery](
+        self, request: web.Request, kind: type[BlobQuery]
+    ) -> tuple[RemoteBlobs, BlobQuery]:
         """Return the blobs of the request's user, and its query."""
         token, router = await self._tasks.authorize(request, "SubmitTasks")
         query = parse_query(request, kind)

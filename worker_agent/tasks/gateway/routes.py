@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing, contextmanager, suppress
 from datetime import datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from aiohttp import web
 from pydantic import ValidationError
@@ -54,8 +54,6 @@ TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
 OPENAPI_WORK_VALUES = 20_000
 """Generating the OpenAPI document takes as long as parsing this many JSON values."""
 _PARSED_OPTIONS = ("wait_s", "priority", "on_busy")
-
-Query = TypeVar("Query", bound=schema.Query)
 
 
 def _error_event(error: Exception) -> bytes:
@@ -420,7 +418,7 @@ def _parse_submission(request: web.Request, query: schema.SubmitQuery) -> task_p
         raise InvalidRequest("a header contains invalid characters; encode it as UTF-8") from None
 
 
-def parse_query(request: web.Request, query: type[Query]) -> Query:
+def parse_query[Query: schema.Query](request: web.Request, query: type[Query]) -> Query:
     """Validate a request's query parameters. Raises InvalidRequest."""
     values = dict(request.query)
     # Either ambiguity could select the wrong user. Invalid UTF-8 is decoded to U+FFFD.

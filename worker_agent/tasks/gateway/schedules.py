@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 from aiohttp import web
 
@@ -21,8 +20,6 @@ from worker_agent.tasks.gateway import schema
 from worker_agent.tasks.gateway.blobs import read_limited
 from worker_agent.tasks.gateway.responses import json_response
 from worker_agent.tasks.gateway.routes import TaskRoutes, audited, bearer_secret, parse_query, submitting
-
-UserQuery = TypeVar("UserQuery", bound=schema.UserQuery)
 
 
 class ScheduleRoutes:
@@ -45,7 +42,7 @@ class ScheduleRoutes:
             web.post("/v1/schedules/{name}/resume", partial(self._change, AsyncSchedulesClient.resume)),
         ]
 
-    async def _authorize(
+    async def _authorize[UserQuery: schema.UserQuery](
         self, request: web.Request, kind: type[UserQuery]
     ) -> tuple[AsyncSchedulesClient, UserQuery, Token]:
         token, _ = await self._tasks.authorize(request, "SubmitTasks")

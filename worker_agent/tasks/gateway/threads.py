@@ -7,7 +7,7 @@ import base64
 import json
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 import msgspec
@@ -35,10 +35,6 @@ from worker_agent.tasks.gateway.routes import (
     submitting,
     trace_context,
 )
-
-T = TypeVar("T")
-Body = TypeVar("Body", bound=BaseModel)
-Query = TypeVar("Query", bound=schema.UserQuery)
 
 BODY_BYTES_MAX = 3 * model.ATTACHMENT_BYTES_MAX // 2
 """The largest request body that may hold attachments. It allows for base64, which makes them a third larger."""
@@ -72,7 +68,9 @@ class ThreadRoutes:
             web.get("/v1/threads/{id}/attachments/{position:[0-9]{1,9}}/{index:[0-9]{1,2}}", self._download),
         ]
 
-    async def authorize(self, request: web.Request, method: str, kind: type[Query]) -> tuple[ThreadCalls, Query, Token]:
+    async def authorize[Query: schema.UserQuery](
+        self, request: web.Request, method: str, kind: type[Query]
+    ) -> tuple[ThreadCalls, Query, Token]:
         """Return the threads of the token's user, or of the query's `user`, with the query and the token."""
         token, router = await self._tasks.authorize(request, method)
         query = parse_query(request, kind)
@@ -208,7 +206,7 @@ class ThreadRoutes:
         return await blobs.respond(request, calls.router.blobs(calls.user), [reference], headers)
 
 
-async def read_json(request: web.Request, kind: type[Body]) -> Body:
+async def read_json[Body: BaseModel](request: web.Request, kind: type[Body]) -> Body:
     """Return a body that may hold attachments. Raises PayloadTooLarge or InvalidRequest."""
     body = await read_limited(request, BODY_BYTES_MAX)
     try:
@@ -234,7 +232,7 @@ async def parse_file(source: str, media_type: str, filename: str = "") -> File:
     return File(content, media_type or "application/octet-stream", filename)
 
 
-async def _off_loop_if_large(function: Callable[[Any], T], data: bytes | str) -> T:
+async def _off_loop_if_large[T](function: Callable[[Any], T], data: bytes | str) -> T:
     return await asyncio.to_thread(function, data) if len(data) > PARSED_HERE_BYTES else function(data)
 
 

@@ -37,7 +37,7 @@ from coordinator.fleet.tasks.model import parse_priority
 from coordinator.fleet.tasks.router import TaskRouter
 from worker_agent.common.protocol.channel import ChannelClosed
 from worker_agent.common.protocol.commands import AdmitCall, AnswerWebhook, RawRequest, RouteWebhook, VerifyWebhook
-from worker_agent.common.protocol.requests import R, Request
+from worker_agent.common.protocol.requests import Request
 from worker_agent.common.protocol.webhooks import BODY_BYTES_MAX, NO_CONTENT, AdmittedCall, Reply, Routed
 from worker_agent.tasks.executor.processes.process import HandlerProcess
 from worker_agent.tasks.gateway.calls.sockets import CallSockets
@@ -189,7 +189,7 @@ class WebhookRoutes:
         result = await load_value(blobs, task.result or "null")
         return await self._call(AnswerWebhook(raw, accepted.id, "succeeded", result))
 
-    async def _call(self, command: Request[R]) -> R:
+    async def _call[R](self, command: Request[R]) -> R:
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
                 process = await self._pick_process()

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from coordinator.common.model.errors import CoordinatorError, CorruptData, NotPrimary, OutcomeUnknown
 from coordinator.common.runtime.background import BackgroundTasks
@@ -26,7 +26,6 @@ from worker_agent.tasks.owner.node import TaskNode
 from worker_agent.tasks.owner.requests import Job
 from worker_agent.tasks.owner.store.tenant import RowBatch, Shard, Tenant, Unreadable
 
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 BUSY_COMMITS = 4
@@ -150,7 +149,7 @@ class Driver:
         else:
             work.close()
 
-    def apply(self, event: Callable[..., T], *arguments: Any) -> T:
+    def apply[T](self, event: Callable[..., T], *arguments: Any) -> T:
         """Return `event(*arguments)`, a call into the node, and arrange for its writes to be submitted.
 
         A CoordinatorError propagates. Any other error discards the owners that it may affect, and raises NotPrimary.
@@ -167,7 +166,7 @@ class Driver:
                 self._end_tick()
             self._request_tick()
 
-    async def ask(self, tenant: Tenant, event: Callable[[], T], *, is_change: bool = False) -> T:
+    async def ask[T](self, tenant: Tenant, event: Callable[[], T], *, is_change: bool = False) -> T:
         """Like `apply`, but return or raise only once all changes that the result depends on are durable.
 
         Raises:

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from copy import copy
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.catalog_pb2 import Catalog
@@ -41,7 +41,6 @@ from worker_agent.tasks.owner.schedules import STATUS_ROWS_MAX
 from worker_agent.tasks.owner.spreading import Pacer
 from worker_agent.tasks.owner.store.tenant import Tenant
 
-T = TypeVar("T")
 VISITS_MAX = 128
 """The most schedules that one worker evaluates concurrently. Many users' schedules are due at the same time."""
 RETRY_MS_MIN = 200
@@ -70,7 +69,7 @@ class Advanced(NamedTuple):
     """The submission of the run that is due, which `rows.status` already records, or None."""
 
 
-async def calculate(timing: ScheduleTiming, function: Callable[..., T], *args: Any) -> T:
+async def calculate[T](timing: ScheduleTiming, function: Callable[..., T], *args: Any) -> T:
     """Return `function(*args)`, computed in a thread if `timing` is a cron expression, which may search decades."""
     if not timing.cron:
         return function(*args)

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from msgspec import structs
 
@@ -29,7 +29,6 @@ from worker_agent.common.protocol.requests import ReserveTokens, SettleTokens
 from worker_agent.tasks.quotas.holds import UNREPORTED_WAIT_S, HeldBack, SettlementTimeout, WaitingAttempts
 from worker_agent.tasks.quotas.rates import Rates
 
-T = TypeVar("T")
 REALLOCATE_S = 0.2
 
 
@@ -140,7 +139,7 @@ class AttemptQuotas:
             self._instance.overdrawn.pop(self._overdraft_key, None)
         self._allocation_id = await self._instance.allocate(self._request(), CLASSES[self._assignment.priority].name)
 
-    async def wait_unallocated(self, wait: Awaitable[T], continues: Callable[[T], bool] = lambda _: True) -> T:
+    async def wait_unallocated[T](self, wait: Awaitable[T], continues: Callable[[T], bool] = lambda _: True) -> T:
         """Release the allocation during a wait. The last open wait reacquires it if `continues(result)` is true."""
         self._release()
         self._waits += 1

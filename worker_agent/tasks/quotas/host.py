@@ -149,9 +149,9 @@ class LedgerHost:
             calls = self._take_calls()
             if not calls:
                 return
-            outcomes: Sequence[list[Any] | CoordinatorError]
+            outcomes: list[list[Any] | CoordinatorError]
             try:
-                outcomes = await self._tick(calls)
+                outcomes = list(await self._tick(calls))
             except Exception as error:
                 self._ledger = None  # Memory may differ from storage now.
                 outcomes = [_as_failure(error)] * len(calls)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from typing import cast
 
 from coordinator.api.v1.quota_pb2 import (
     ApplyQuotaRequest,
@@ -100,14 +101,13 @@ class QuotaService(QuotaServiceServicer):
 
     async def GetQuotaUsage(self, request: GetQuotaUsageRequest, context: Context) -> GetQuotaUsageResponse:
         check_choice("resource", request.top_by or "tokens", RANKED)
-        response: GetQuotaUsageResponse
         if request.is_routed:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._client.policy_cache.refresh(), REFRESH_TIMEOUT_S)
             (response,) = await self._host.request([request])
         else:
             response = await self._client.router.call("GetQuotaUsage", request)
-        return response
+        return cast(GetQuotaUsageResponse, response)
 
     async def GetUsageHistory(self, request: GetUsageHistoryRequest, context: Context) -> GetUsageHistoryResponse:
         if not request.is_routed:
@@ -122,20 +122,18 @@ class QuotaService(QuotaServiceServicer):
 
     async def EraseUsageHistory(self, request: EraseUsageHistoryRequest, context: Context) -> EraseUsageHistoryResponse:
         check_user(request.user)
-        response: EraseUsageHistoryResponse
         if request.is_routed:
             (response,) = await self._host.request([request])
         else:
             response = await self._client.router.call("EraseUsageHistory", request)
-        return response
+        return cast(EraseUsageHistoryResponse, response)
 
     async def ResetQuotaBalance(self, request: ResetQuotaBalanceRequest, context: Context) -> ResetQuotaBalanceResponse:
         # A forwarded call would arrive under this worker's identity instead of the operator's.
         check_reset(request)
-        response: ResetQuotaBalanceResponse
         (response,) = await self._host.request([request])
         peer = peer_of(context)
         for each in response.corrections:  # The record of the call itself has no amounts.
             details = f"{each.counter}={each.after:.15g} was={each.before:.15g} scope={each.scope} name={each.name}"
             audit.record(peer.name if peer else "anonymous", "QuotaCorrection", "ok", details, context.peer())
-        return response
+        return cast(ResetQuotaBalanceResponse, response)

@@ -16,7 +16,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 from cryptography.exceptions import InvalidTag
 
@@ -30,7 +29,6 @@ from coordinator.common.runtime.files import make_private_directory, read_if_exi
 KEY_BYTES = 32
 DIRECTORY_NAME_CHARS = 16
 
-T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -109,7 +107,7 @@ class ReleaseStore:
         except ConfigError as error:
             _log.warning("%s", error)
 
-    async def _run(self, function: Callable[..., T], *arguments: object) -> T:
+    async def _run[T](self, function: Callable[..., T], *arguments: object) -> T:
         try:
             return await asyncio.get_running_loop().run_in_executor(self._thread, function, *arguments)
         except OSError as error:

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, I
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from coordinator.api.v1 import dispatch_pb2, dispatch_pb2_grpc, task_pb2, task_pb2_grpc
@@ -49,8 +49,6 @@ from worker_agent.tasks.rpc.descendants import total_tokens
 from worker_agent.tasks.rpc.following import FollowStream
 from worker_agent.tasks.rpc.intake import Intake
 from worker_agent.tasks.rpc.screening import screen_turns
-
-T = TypeVar("T")
 
 _PHONE_CALL_METHODS = ("CancelTask", "SignalTask", "ReadThread", "UpdateThread")
 """The methods that a gateway may call without a token for a phone call, besides submitting and following.
@@ -107,7 +105,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             raise caller
         return caller
 
-    async def _with_task(
+    async def _with_task[T](
         self, caller: Caller, task_id: str, action: Callable[[Owner, Tenant, TaskRow], T], *, is_change: bool = False
     ) -> T:
         """Call `action` on a task within the caller's scope, and return its result once the task's state is durable."""
@@ -334,7 +332,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
 
         return await self._with_tenant(request, context, "RunResidentCommand", run, is_change=True)
 
-    async def _with_tenant(
+    async def _with_tenant[T](
         self,
         request: Any,
         context: Context,

@@ -35,7 +35,7 @@ from coordinator.fleet.tasks.cli.run import Job
 from coordinator.fleet.tasks.history import FAILED_OUTCOMES, shorten
 from worker_agent.common.protocol import requests
 from worker_agent.common.protocol.recorded_inputs import INPUT_BYTES_MAX, RECORDED, decode_inputs, question
-from worker_agent.common.protocol.requests import R, Request
+from worker_agent.common.protocol.requests import Request
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.handler.runner import Runner
 from worker_agent.rehearsal.effects import EffectGuard
@@ -144,7 +144,7 @@ class _Recording:
             if entry.kind == "inputs" and entry.attempt == self._attempt.number:
                 self._inputs = decode_inputs(entry.value)
 
-    async def call(self, request: Request[R]) -> R:
+    async def call[R](self, request: Request[R]) -> R:
         return cast(R, await self._serve(request))
 
     async def _serve(self, request: object) -> object:

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from coordinator.common.model.errors import TaskCancelled
 from worker_agent.common.protocol import requests
-from worker_agent.common.protocol.requests import Invocation, R, Request
+from worker_agent.common.protocol.requests import Invocation, Request
 from worker_agent.errors import NonDeterministic
 from worker_agent.handler.runner import Runner, describe_error
 from worker_agent.testing.process.transport import OUTPUT_KINDS, Transport
@@ -55,7 +55,7 @@ class _ReplayRuntime:
         self.has_new_step = False
         self._original = original
 
-    async def call(self, request: Request[R]) -> R:
+    async def call[R](self, request: Request[R]) -> R:
         return cast(R, await self._serve(request))
 
     async def _serve(self, request: Request[Any]) -> object:

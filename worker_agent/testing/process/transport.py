@@ -17,7 +17,7 @@ from coordinator.common.runtime.shielding import shield
 from coordinator.fleet.tasks.model_calls import ModelCall
 from worker_agent.common.protocol import requests
 from worker_agent.common.protocol.channel import resolved
-from worker_agent.common.protocol.requests import Changes, JournalEntry, R, Request, RuntimeRequest
+from worker_agent.common.protocol.requests import Changes, JournalEntry, Request, RuntimeRequest
 from worker_agent.errors import Throttled
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.testing.cluster import FOREVER_S, MemoryCluster
@@ -63,7 +63,7 @@ class Transport:
         """The length of the task's output log."""
         self._serving: set[asyncio.Task[Any]] = set()
 
-    def call(self, request: Request[R]) -> asyncio.Future[R]:
+    def call[R](self, request: Request[R]) -> asyncio.Future[R]:
         """Serve a request in an asyncio task of its own, as the channel to a handler process does."""
         # In the handler's context, that task would count as one of its branches.
         work = asyncio.create_task(self._serve_or_refuse(cast(RuntimeRequest, request)), context=contextvars.Context())

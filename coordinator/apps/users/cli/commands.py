@@ -94,7 +94,7 @@ def _show_with_remains(session: Session, user: str, plain: dict[str, Any], text:
     lines.append(f"scheduled backups that may hold it until they are deleted: {', '.join(backups) or 'none'}")
     lines.append("exports and manual backups from before the erasure keep it too")
     lines.append("the workers' logs are not erased, and have whatever the app's subprocesses and hooks printed")
-    session.show(plain | {"remains": remains, "backups": backups}, lambda: join_lines(text, *lines))
+    session.show({**plain, "remains": list(remains), "backups": list(backups)}, lambda: join_lines(text, *lines))
 
 
 @click.group(cls=Group)

@@ -23,7 +23,7 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from coordinator.api.v1 import state_pb2
 from coordinator.common.model.errors import (
@@ -47,7 +47,6 @@ from coordinator.common.rpc.state.windows import Windows
 from coordinator.common.rpc.workers import CONNECT_TIMEOUT_S, WorkerLink, WorkerLinks
 from coordinator.common.runtime.backoff import Backoff
 
-Response = TypeVar("Response")
 Key = str | int
 """A user, or the hash of a key."""
 
@@ -255,7 +254,7 @@ class StateCalls:
                     slot.release()
             table = await self.next_table(clock, attempts, table)
 
-    async def call_primary(
+    async def call_primary[Response](
         self,
         key_hash: int,
         attempt: Callable[[WorkerLink, float], Awaitable[Response]],

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import wraps
-from typing import ParamSpec, TypeVar
 
 from coordinator.api.v1 import cluster_pb2, state_pb2
 from coordinator.common.model.errors import CoordinatorError, IndefiniteError, InvalidRequest
@@ -166,11 +165,9 @@ Request = Write | Read | Scan
 Result = Written | Entries | Page
 Response = state_pb2.WriteResponse | state_pb2.ReadResponse | state_pb2.ScanResponse
 Message = state_pb2.WriteRequest | state_pb2.ReadRequest | state_pb2.ScanRequest | state_pb2.DescribeUserRequest
-P = ParamSpec("P")
-Encoded = TypeVar("Encoded")
 
 
-def validated(make: Callable[P, Encoded]) -> Callable[P, Encoded]:
+def validated[**P, Encoded](make: Callable[P, Encoded]) -> Callable[P, Encoded]:
     """Make an encoder raise InvalidRequest for unencodable values, such as lone surrogates or oversized integers."""
 
     @wraps(make)

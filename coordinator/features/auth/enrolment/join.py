@@ -16,7 +16,7 @@ from contextlib import closing
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 from cryptography import x509
@@ -53,7 +53,6 @@ REQUEST_TIMEOUT_S = 5.0
 RETRY_S = 0.5
 RESPONSE_BYTES_MAX = 1 << 16
 
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 
@@ -184,7 +183,7 @@ def _enrol(masters: Sequence[str], token: JoinToken, node_id: str, files: Certif
     return list(response.grpc_addresses)
 
 
-def _ask_any(addresses: Sequence[str], ask: Callable[[str], T], timeout_s: float) -> T:
+def _ask_any[T](addresses: Sequence[str], ask: Callable[[str], T], timeout_s: float) -> T:
     """Return the first answer. Retry until the timeout unless a master refuses."""
     deadline_s = time.monotonic() + timeout_s
     while True:

@@ -7,14 +7,13 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from coordinator.common.model import WallMs
 from coordinator.common.model.cron import Launch, LaunchState
 from coordinator.core.machine.state import State
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchKey
 
-Member = TypeVar("Member")
 _Priority: TypeAlias = tuple[int, WallMs, LaunchKey]
 """(priority class, due time, launch key). Smaller values go first."""
 
@@ -107,7 +106,7 @@ def _unfinished(state: State, keys: Iterable[LaunchKey]) -> Iterable[Launch]:
     )
 
 
-def _discard(sets: dict[str, set[Member]], name: str, member: Member) -> None:
+def _discard[Member](sets: dict[str, set[Member]], name: str, member: Member) -> None:
     members = sets.get(name)
     if members is not None:
         members.discard(member)

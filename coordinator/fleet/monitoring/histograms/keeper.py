@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
 from coordinator.api.v1.metrics_pb2 import GetHistogramChangesRequest
@@ -22,8 +21,6 @@ from coordinator.core.serving import Master
 from coordinator.fleet.monitoring.aggregator import STALE_REPORTS, STALE_S_MIN
 from coordinator.fleet.monitoring.histograms import availability, store
 from coordinator.fleet.monitoring.monitor import CALL_TIMEOUT_S, REFRESH_S, Monitor
-
-T = TypeVar("T")
 
 CHECK_S = 0.5
 CATCH_UP_S = 1.0
@@ -92,12 +89,12 @@ class Histograms:
 
     # On any master
 
-    async def use(self, function: Callable[..., T], *arguments: object) -> T:
+    async def use[T](self, function: Callable[..., T], *arguments: object) -> T:
         """Save the pending counts, and then call `function` through `Monitor.use_history`."""
         await self._save()
         return await self._monitor.use_history(function, *arguments)
 
-    async def query(self, function: Callable[..., T], *arguments: object) -> T:
+    async def query[T](self, function: Callable[..., T], *arguments: object) -> T:
         """Like `use`, but first catch up with the leader if it answers promptly."""
         if (leader_id := self._master.leader_id) not in ("", self._master.self_id):
             with suppress(CoordinatorError, TimeoutError):

@@ -6,19 +6,17 @@ import logging
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from coordinator.common.model.errors import CoordinatorError
 
 THREADS_MAX = 16
 ERROR_LENGTH_MAX = 300
 
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 
 @dataclass
-class ProvisionerCall(Generic[T]):
+class ProvisionerCall[T]:
     """One blocking call to a provisioner. `result` and `error` are valid once `is_done` is set."""
 
     function: Callable[[], T]
@@ -40,7 +38,7 @@ class ProvisionerCall(Generic[T]):
         self.is_done = True
 
 
-class Calls(Generic[T]):
+class Calls[T]:
     """Runs provisioner calls in the background, at most one per key, such as an instance id.
 
     Each call has a daemon thread. With an executor, a hung call would prevent the master from exiting. Calls only

@@ -65,7 +65,7 @@ def overview_to_plain(task: records.TaskInfo, overview: Overview) -> dict[str, P
 
 def step_to_plain(step: Step) -> dict[str, Plain]:
     """Convert a step for `-o json` and `-o yaml`."""
-    return vars(step) | {"model_call": step.model_call and asdict(step.model_call)}
+    return {**vars(step), "model_call": asdict(step.model_call) if step.model_call else None}
 
 
 def task_text(task: records.TaskInfo, overview: Overview) -> str:

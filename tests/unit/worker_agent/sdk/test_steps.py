@@ -87,7 +87,7 @@ def test_a_closures_identity_ignores_comments_and_layout(tmp_path: Path) -> None
 
 async def test_default_values_tell_concurrent_closures_apart() -> None:
     async def handler(ctx: Context) -> Any:
-        return await asyncio.gather(*(ctx.step("up", lambda who=who: who.upper() + ctx.user) for who in "ab"))  # type: ignore[call-overload]
+        return await asyncio.gather(*(ctx.step("up", lambda who=who: who.upper() + ctx.user) for who in "ab"))
 
     assert await run(serve(handler)) == ["Aann", "Bann"]
 

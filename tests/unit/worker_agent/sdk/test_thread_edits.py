@@ -110,7 +110,7 @@ async def test_a_user_runs_one_search_at_a_time(tester: AppTester, monkeypatch: 
 
     async def observed(*arguments: Any, **options: Any) -> ThreadMatches:
         running.append(options["user"])
-        page = await search_threads(*arguments, **options | {"pause": pause})
+        page = await search_threads(*arguments, **{**options, "pause": pause})
         running.remove(options["user"])
         return page
 

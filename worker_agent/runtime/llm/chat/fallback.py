@@ -7,17 +7,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from coordinator.common.model.errors import ConfigError, InvalidRequest
 from worker_agent.common.model_errors import ModelError, ModelOutage, ModelRefusal
 
-T = TypeVar("T")
-
 _log = logging.getLogger("task")
 
 
-async def first_reply(
+async def first_reply[T](
     models: Sequence[str],
     ask: Callable[[str], Awaitable[T]],
     retract: Callable[[], None],

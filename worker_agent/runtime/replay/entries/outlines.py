@@ -11,14 +11,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Container
-from typing import TypeVar
 
 from coordinator.fleet.tasks.differences import Difference
 from worker_agent.common.protocol.requests import Changes
 from worker_agent.errors import NonDeterministic
 from worker_agent.runtime.replay.entries.identity import digest
 
-T = TypeVar("T")
 Outline = dict[str, int]
 """A summary of a commit, keyed by a hash of the kind and name of each changed key, log, schedule or child.
 
@@ -79,7 +77,7 @@ class OutlineChecker:
             raise NonDeterministic(Difference(summary=summary, advice=advice))
         self._omitted |= omitted
 
-        def only_added(kind: str, items: dict[str, T]) -> dict[str, T]:
+        def only_added[T](kind: str, items: dict[str, T]) -> dict[str, T]:
             return {name: item for name, item in items.items() if _label(kind, name) in added}
 
         return Changes(

@@ -11,7 +11,7 @@ import base64
 import secrets
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Protocol, TypeVar, assert_never
+from typing import Protocol, assert_never
 
 from coordinator.api.v1.blob_pb2 import BlobHolder
 from coordinator.api.v1.task_pb2 import TaskCredential
@@ -29,9 +29,6 @@ from worker_agent.common.protocol.requests import (
     Response,
     WriteBlobPart,
 )
-
-T = TypeVar("T")
-Stored = TypeVar("Stored", str, str | None)
 
 RETRY_S = 0.2
 
@@ -95,7 +92,7 @@ class AttemptBlobs:
             case _:
                 assert_never(request)
 
-    async def keep(self, stored: Stored) -> Stored:
+    async def keep[Stored: (str, str | None)](self, stored: Stored) -> Stored:
         """Return a stored value unchanged. If it refers to a blob, keep that blob for as long as the task can run."""
         found = split_reference(stored) if stored else None
         if found:
@@ -124,7 +121,7 @@ class AttemptBlobs:
         return BlobHolder(task_id=self._task_id, is_temporary=is_temporary) if self._holds else None
 
 
-async def _retry(call: Callable[[], Awaitable[T]]) -> T:
+async def _retry[T](call: Callable[[], Awaitable[T]]) -> T:
     while True:
         try:
             return await call()

@@ -24,7 +24,6 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from random import Random
-from typing import Generic, TypeVar
 
 from msgspec import Struct
 
@@ -41,8 +40,6 @@ SLOTS_PER_KEPT_SLOT = 5
 EXTRA_P0_SLOTS = 10
 WEIGHT_MIN = 0.01
 """The minimum weight of a dispatcher in the random draw for a slot, in case it reports no waiting users."""
-
-Dispatcher = TypeVar("Dispatcher", bound=Hashable)
 
 
 class FreeSlots(Struct, frozen=True):
@@ -101,7 +98,7 @@ class _Request(Struct):
         return None
 
 
-class Slots(Generic[Dispatcher]):
+class Slots[Dispatcher: Hashable]:
     """The slots of one pool. Call `allot` after any change."""
 
     def __init__(self, rng: Random) -> None:

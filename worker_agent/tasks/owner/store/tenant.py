@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from coordinator.api.v1.journal_pb2 import TaskTotals
 from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
@@ -27,7 +27,6 @@ from worker_agent.cluster.state.writes import Accept, Overlay, PendingWrite, Ver
 from worker_agent.cluster.storage.interface import Reader
 from worker_agent.tasks.owner.store.rows import PAGE_ROWS, TOTALS
 
-T = TypeVar("T")
 RECORD_BYTES = 1 << 20
 """Once a batch has this size, `Tenant.cut` starts a new one, which becomes a separate replication log record."""
 
@@ -142,7 +141,7 @@ class Tenant:
 
     # Reading
 
-    def read(self, query: Callable[[Reader], T]) -> T:
+    def read[T](self, query: Callable[[Reader], T]) -> T:
         """Call `query` with the shard's reader, which does not see pending writes, and return its result."""
         try:
             return query(self.shard.reader())

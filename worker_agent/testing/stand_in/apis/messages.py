@@ -144,7 +144,7 @@ class MessagesApi(Api):
     def stream(self, request: ModelRequest, answer: Answer) -> Iterator[Event]:
         """Yield the server-sent events of a streamed response, from `message_start` to `message_stop`."""
         message = self.render(request, answer)
-        started = message | {"content": [], "stop_reason": None, "usage": message["usage"] | {"output_tokens": 1}}
+        started = {**message, "content": [], "stop_reason": None, "usage": message["usage"] | {"output_tokens": 1}}
         yield Event({"type": "message_start", "message": started})
         yield Event({"type": "ping"})
         for index, (block, output) in enumerate(zip(message["content"], _shown(answer), strict=True)):

@@ -279,7 +279,13 @@ def _summary(text: str) -> Json:
 
 
 def _events(response: Json, answer: Answer) -> Iterator[Event]:
-    started = response | {"status": "in_progress", "output": [], "usage": None, "incomplete_details": None}
+    started: dict[str, Any] = {
+        **response,
+        "status": "in_progress",
+        "output": [],
+        "usage": None,
+        "incomplete_details": None,
+    }
     yield Event({"type": "response.created", "response": started})
     yield Event({"type": "response.in_progress", "response": started})
     for index, (item, output) in enumerate(zip(response["output"], answer.outputs, strict=True)):

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -47,7 +47,6 @@ from worker_agent.cluster.storage.queue import StoreQueue
 from worker_agent.cluster.storage.reopen import copy_wal, reopen_store
 from worker_agent.cluster.storage.store import ShardStore, StoreSettings, create_store
 
-Item = TypeVar("Item")
 ALONE = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w1", ("w1",), (), is_initialized=False)
 
 
@@ -70,7 +69,7 @@ class RecordedShard:
         self.changed.clear()
         await self.changed.wait()
 
-    def record(self, items: list[Item], item: Item) -> None:
+    def record[Item](self, items: list[Item], item: Item) -> None:
         """Append an item and wake `until`."""
         items.append(item)
         self.recorded.set()

@@ -130,7 +130,7 @@ async def test_numpy_scalars_are_numbers() -> None:
     app = App()
 
     def mean(count: Any) -> float:
-        return np.float32(count / 2)  # type: ignore[return-value]
+        return cast(float, np.float32(count / 2))
 
     @app.task
     async def double(count: int) -> Any:
