@@ -61,16 +61,23 @@ class Handover:
 
 
 class _WithEvents:
-    """A proxy that forwards attribute access to `stream`, but yields `events` when iterated."""
+    """A proxy that forwards attribute access to `stream`, but yields `events` when iterated.
+
+    Pydantic AI wraps a stream's `_event_iterator`, and closes it when the caller leaves. That must be the caller's
+    iterator, because the reader is still using the stream's own.
+    """
 
     def __init__(self, stream: StreamedResponse, events: AsyncIterator[ModelResponseStreamEvent]) -> None:
-        vars(self).update(stream=stream, events=events)
+        vars(self).update(stream=stream, _event_iterator=events)
 
     def __aiter__(self) -> Any:
-        return self.events
+        return self._event_iterator
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.stream, name)
 
     def __setattr__(self, name: str, value: object) -> None:
-        setattr(self.stream, name, value)
+        if name == "_event_iterator":
+            vars(self)[name] = value
+        else:
+            setattr(self.stream, name, value)

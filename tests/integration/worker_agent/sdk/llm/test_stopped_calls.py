@@ -104,6 +104,28 @@ async def test_ctx_llm(scene: Scene, model: str, prompt: Any, stream: bool) -> N
     await scene.expect_the_bill(lambda ctx: ctx.llm.chat(prompt, model=model, stream=stream))
 
 
+async def test_a_library_stream_is_read_to_its_end_after_the_caller_has_had_text(scene: Scene) -> None:
+    """Pydantic AI closes a stream's events when its caller leaves. That must not end the read that finds the bill."""
+    app = App()
+
+    @app.task
+    async def ask(ctx: Context) -> None:
+        await ctx.llm.chat("Why?", model="bedrock:us.anthropic.claude-sonnet-4-6", stream=True)
+
+    async with AppTester(app, model=scene.model) as tester:
+        running = asyncio.create_task(tester.run(ask, user="ann", task_id="t"))
+        await scene.hold.wait()
+        async with asyncio.timeout(WAIT_S):
+            while not tester.output:  # noqa: ASYNC110 - The tester has no event for it.
+                await asyncio.sleep(0.01)
+        tester.cancel("t")
+        with pytest.raises((TaskCancelled, asyncio.CancelledError)):
+            await asyncio.wait_for(running, WAIT_S)
+        scene.hold.release()
+        assert await scene.charged() == BILLED
+        assert [each.error for each in tester.model_calls] == ["cancelled"]
+
+
 @pytest.mark.parametrize("body", [QUESTION, STREAMED])
 async def test_an_async_client(scene: Scene, body: dict[str, Any]) -> None:
     async with openai.AsyncOpenAI(base_url=f"{scene.model.url}/v1", api_key="own") as client:
