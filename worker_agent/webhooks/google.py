@@ -99,7 +99,9 @@ class GooglePubSub(Verifier):
         Args:
             request: The verified request.
         """
-        return base64.urlsafe_b64decode(request.json()["message"].get("data", "") + "==")
+        encoded = request.json()["message"].get("data", "")
+        # Google's JSON allows both alphabets, with or without padding.
+        return base64.b64decode(encoded.replace("-", "+").replace("_", "/") + "==")
 
     async def _find_certificate(self, key_id: str) -> str:
         now_s = time.monotonic()

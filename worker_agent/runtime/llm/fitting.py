@@ -214,6 +214,6 @@ class Fitting[M]:
 
 def _decode(pdf: str) -> bytes:
     try:
-        return base64.urlsafe_b64decode(pdf)  # It takes both alphabets, and Pydantic uses this one.
+        return base64.b64decode(pdf.replace("-", "+").replace("_", "/"))  # Pydantic uses the URL-safe alphabet.
     except ValueError:
         return b""

@@ -316,7 +316,8 @@ async def test_a_pdf_reaches_the_model_as_a_document_or_as_text(name: str) -> No
     model = StandInModel(["Fine."], default=refuse_files)
     async with running(model, name) as tester:
         await say(tester, "chat", "read this", attachments=[File(pdf, "application/pdf", "bill.pdf")])
-        files = [base64.urlsafe_b64decode(each.text) for each in model.requests[0].parts if each.kind == "file"]
+        encoded = [each.text for each in model.requests[0].parts if each.kind == "file"]
+        files = [base64.b64decode(each.replace("-", "+").replace("_", "/")) for each in encoded]
         assert files == ([] if name == COMPATIBLE else [pdf])
         await say(tester, "chat", "the total?")
     assert "[Attached file bill.pdf (application/pdf)]\n[Page 1]\nThe total is 42." in texts(model.requests[-1])
