@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import suppress
@@ -46,6 +47,9 @@ SILENT_PINGS_MAX = 3
 
 _Frame = Annotated[list[tuple[int, int, bytes]], msgspec.Meta(max_length=FRAME_BYTES_MAX // 16 // OVERHEAD_BYTES + 1)]
 _decode = msgspec.msgpack.Decoder(_Frame).decode
+
+_TCP_NOTSENT_LOWAT: int | None = 25 if sys.platform == "linux" else getattr(socket, "TCP_NOTSENT_LOWAT", None)
+"""Portable builds of Python for Linux, such as conda-forge's, lack this name."""
 
 
 class Call:
@@ -210,9 +214,10 @@ class Link(FrameProtocol):
         if self.transport and (connection := transport.get_extra_info("socket")):
             # Small messages cannot overtake what is in these two buffers.
             self.transport.set_write_buffer_limits(PIECE_BYTES)
-            with suppress(AttributeError, OSError):
+            with suppress(OSError):
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 2 * PIECE_BYTES)
+                if _TCP_NOTSENT_LOWAT is not None:
+                    connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, 2 * PIECE_BYTES)
             self._timer = self.loop.call_later(PING_S, self.check)
 
     def connection_lost(self, error: Exception | None) -> None:
