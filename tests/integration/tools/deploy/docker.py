@@ -8,7 +8,7 @@ from tests.support.samples import blocks
 from tools.dev.environment import ROOT
 
 BASE_IMAGE = "python:3.14-slim-bookworm"
-"""The tests use no registry, so Debian 12 with its own Python 3.11 gets this name."""
+"""The tests use no registry, so a Debian 12 that has only Python, and no compiler, gets this name."""
 STAND_INS = ROOT / "tests/integration/tools/deploy/stand_ins.Dockerfile"
 _START = """
 systemctl start docker

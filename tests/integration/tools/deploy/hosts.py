@@ -32,12 +32,19 @@ BOOT_S = 3 * WAIT_S
 INSTALL_S = 15 * WAIT_S
 """For commands that may download and install packages."""
 
-_BUILD = """
-debootstrap --variant=minbase --include=ca-certificates,python3,python3-venv bookworm root "$0"
+INSTALL_PYTHON = f"""
+micromamba create -qy -p "$PWD/root/usr/local/python" --relocate-prefix /usr/local/python --always-copy \\
+    --override-channels -c conda-forge python={sys.version_info.major}.{sys.version_info.minor} pip
+ln -s ../python/bin/python ../python/bin/python3 root/usr/local/bin
+"""
+"""Give the tree in `root` the version of Python that runs the tests. Debian's own is too old."""
+_BUILD = f"""
+debootstrap --variant=minbase --include=ca-certificates bookworm root "$0"
+{INSTALL_PYTHON}
 # Use the package indexes and the CAs that this machine uses.
 cp -rL /usr/local/share/ca-certificates root/usr/local/share
 [ ! -e /etc/pip.conf ] || cp /etc/pip.conf root/etc
-chroot root sh -ec 'update-ca-certificates; apt-get clean; ln -s /usr/bin/python3 /usr/local/bin/python'
+chroot root sh -ec 'update-ca-certificates; apt-get clean'
 printf '#!/bin/sh\\nexit 101\\n' | install /dev/stdin root/usr/sbin/policy-rc.d
 echo force-unsafe-io > root/etc/dpkg/dpkg.cfg.d/unsafe-io
 tar -C root -cf python.tar .
@@ -45,7 +52,8 @@ tar -C root -cf python.tar .
 systemd-nspawn -qD root --register=no --keep-unit --pipe -E DEBIAN_FRONTEND=noninteractive sh -ec '
     apt-get update
     apt-get install -y --no-install-recommends systemd dbus procps iproute2 curl sudo openssh-client openssh-server \
-        bubblewrap docker.io iptables containernetworking-plugins age cron haproxy nginx
+        bubblewrap docker.io iptables containernetworking-plugins age cron haproxy nginx gcc libc6-dev \
+        python3-venv  # For the previous release.
     apt-get clean
     rm -r /etc/systemd/system/*.wants  # Each test starts the services that it needs.
     ln -s /dev/null /etc/tmpfiles.d/tmp.conf  # Volumes may be in /tmp.
@@ -77,8 +85,10 @@ def debian_tree() -> Path:
     """Return a directory with `root`, the machines' files, and `python.tar`, a smaller Debian with only Python."""
     if os.geteuid():
         pytest.skip("needs root")
-    if not all(map(shutil.which, ("debootstrap", "systemd-nspawn", "slirp4netns"))):
-        pytest.fail("run: apt-get install debootstrap systemd-container slirp4netns", pytrace=False)
+    if not all(map(shutil.which, ("debootstrap", "systemd-nspawn", "slirp4netns", "micromamba"))):
+        pytest.fail(
+            "install micromamba, and run: apt-get install debootstrap systemd-container slirp4netns", pytrace=False
+        )
     directory = cache_directory() / f"debian-{hashlib.sha256(_BUILD.encode()).hexdigest()[:8]}"
 
     def build() -> None:

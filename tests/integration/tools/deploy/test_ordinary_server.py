@@ -26,7 +26,10 @@ CURL = f'curl -sSf --cacert {DIRECTORY}/certificates/authority.crt -H "Authoriza
 GATEWAY = "https://localhost:7501"
 WORKER_ID = "pgrep --oldest -f 'bin/worker-[a]gent'"
 # No process maps this memory, so only a cgroup counts it.
-HIDE_400_MB = """python3 -c 'import os; os.posix_fallocate(os.memfd_create("x"), 0, 400 << 20); print("survived")'"""
+HIDE_400_MB = """python3 -c '
+import ctypes, os
+os.posix_fallocate(ctypes.CDLL(None).memfd_create(b"x", 0), 0, 400 << 20)
+print("survived")'"""
 SMALL_SANDBOXES = f"CLUSTER__SANDBOX__MEMORY_BYTES_MAX={100 << 20}"
 _KEEP_ONE_MACHINE = """
 import dataclasses, pathlib

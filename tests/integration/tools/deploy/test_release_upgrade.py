@@ -30,6 +30,8 @@ pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3 * INSTALL_S)]
 APP = Path(__file__).with_name("upgraded_app.py").read_text()
 OLD = "/srv/old"
 """The previous release's checkout on a host."""
+OLD_PYTHON = "/usr/bin/python3"
+"""Debian's Python 3.11, which the previous release supports. So the upgrade also changes the Python."""
 SERVE_CONFIG = "/home/ann/.local/state/coordinator/serve/cluster.toml"
 USE_CONSUL = "printf '\\n[discovery]\\nbackend = \"consul\"\\n'"
 # A run that is stopped cannot be repeated, so it would be lost.
@@ -69,6 +71,7 @@ class Work:
     def __init__(self, run: Callable[[str], str]) -> None:
         """Start the work. `run` runs a script in which `clusterctl` finds the cluster, and returns its output."""
         self._run = run
+        assert json.loads(run("clusterctl status -o json"))["cluster_version"] < CLUSTER_VERSION
         assert "Message 1" in run(CHAT)
         self._order_id = run("clusterctl tasks submit order --user ann").strip()
         run("until clusterctl tasks list --state waiting | grep order; do sleep 1; done")
@@ -117,6 +120,7 @@ def test_three_machines_serve_throughout_their_upgrade(network: Network, consul_
     workstation.write("/root/agent/shop.py", APP)
     initialize, install = block("deploy/machines.md", "Three machines").split("\n", 1)
     install, _ = install.split("clusterctl wait")
+    install = install.replace("sudo python3", f"sudo {OLD_PYTHON}")
     with site.online():
         site.run(
             f"export PYTHONPATH={OLD}; cd {OLD}\n"
@@ -150,14 +154,15 @@ def test_serve_keeps_its_work_through_its_upgrade(network: Network, consul_binar
     """An ordinary account has the service. Its users' requests wait for the restart."""
     account = Account(network, "server", "ann", "libpam-systemd polkitd")
     host = account.host
+    host.run("sed -i /^PYTHONPATH=/d /etc/environment")  # Each installation must run its own code, not the checkout.
     host.allow_sandboxes()
     start_consul(host, consul_binary, "-dev")
     copy_previous_release(host)
     host.write("/home/ann/shop.py", APP)
     host.run("ip route delete default")
     with host.online():
-        for name, source in (("old", OLD), ("new", ROOT)):
-            account.run(f"/usr/bin/python3 -m venv {name}")
+        for name, source, python in (("old", OLD, OLD_PYTHON), ("new", ROOT, "/usr/local/bin/python3")):
+            account.run(f"{python} -m venv {name}")
             account.run(with_residents(f"PYTHON=~/{name}/bin/python {source}/tools/install server"))
     host.run("ip route add default dev host0")
     active = "old"

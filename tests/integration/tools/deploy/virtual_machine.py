@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.local.ports import free_ports
-from tests.integration.tools.deploy.hosts import SYSTEM_PATH
+from tests.integration.tools.deploy.hosts import INSTALL_PYTHON, SYSTEM_PATH
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.debian_package import machine_sources
 from tools.dev.environment import ROOT, cache_directory, create_once
@@ -36,8 +36,9 @@ _EMULATOR = ["-accel", "tcg", "-cpu", "Westmere", "-icount", "shift=0"]
 """The guest's clock advances by a nanosecond for each instruction, so that no lease expires because this machine is
 busy. NumPy's wheels need more than the default CPU, and AVX is slow to emulate."""
 
-_BUILD_TREE = """
+_BUILD_TREE = f"""
 debootstrap --variant=minbase --include=ca-certificates trixie root "$0"
+{INSTALL_PYTHON}
 # Use the package indexes and the CAs that this machine uses.
 cp -rL /usr/local/share/ca-certificates root/usr/local/share
 [ ! -e /etc/pip.conf ] || cp /etc/pip.conf root/etc
@@ -47,7 +48,7 @@ DEBIAN_FRONTEND=noninteractive chroot root sh -ec '
     update-ca-certificates
     apt-get -o Dpkg::Options::=--force-unsafe-io install -y --no-install-recommends linux-image-cloud-amd64 \
         systemd-sysv udev dbus dbus-user-session libpam-systemd polkitd sudo openssh-server e2fsprogs iproute2 procps \
-        curl python3-venv bubblewrap haproxy
+        curl gcc libc6-dev bubblewrap haproxy
     apt-get clean
     useradd --create-home --shell /bin/bash ann
     systemctl enable systemd-networkd
@@ -91,8 +92,10 @@ def _debian_tree() -> Path:
     """Return the cached files of a server without the package."""
     if os.geteuid() or platform.machine() != "x86_64":
         pytest.skip("needs root on x86-64")
-    if not all(map(shutil.which, ("debootstrap", "qemu-system-x86_64", "ssh"))):
-        pytest.fail("run: apt-get install debootstrap qemu-system-x86 openssh-client", pytrace=False)
+    if not all(map(shutil.which, ("debootstrap", "qemu-system-x86_64", "ssh", "micromamba"))):
+        pytest.fail(
+            "install micromamba, and run: apt-get install debootstrap qemu-system-x86 openssh-client", pytrace=False
+        )
     directory = cache_directory() / f"server-{hashlib.sha256(_BUILD_TREE.encode()).hexdigest()[:8]}"
 
     def build() -> None:
