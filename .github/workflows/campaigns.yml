@@ -28,7 +28,7 @@ jobs:
           fetch-depth: 0  # The upgrade tests start from the previous release's commit.
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: mamba-org/setup-micromamba@v2 # For RabbitMQ.
       - name: Install strace, which the power loss tests need
         run: sudo apt-get update && sudo apt-get install --yes strace

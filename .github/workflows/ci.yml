@@ -13,7 +13,7 @@ jobs:
   all:
     runs-on: ubuntu-latest
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --init --privileged # The tests create namespaces, mounts and cgroups.
     timeout-minutes: 120
     steps:
@@ -34,7 +34,7 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, windows-latest]
-        python: ["3.11", "3.14"]
+        python: ["3.14", "3.15"]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 45
     steps:
@@ -47,7 +47,7 @@ jobs:
       - name: Static checks and the default tier
         if: runner.os == 'Linux'
         env:
-          PYTHON: python # The matrix's version, even if the runner has a newer one.
+          PYTHON: python # The matrix's version, even if the runner has another.
         run: tools/test && tools/test --remaining
       - name: Windows tier
         if: runner.os == 'Windows'

@@ -19,7 +19,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: mamba-org/setup-micromamba@v2
       - name: Allow the sandbox in which the tests of Deep Agents run
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0

@@ -93,7 +93,7 @@ def sign_by_hand(tokens: Tokens, secret: str, wanted: Limits) -> str:
         "role": "operator",
         "is_sign_in": True,
     }
-    return jwt.encode(claims, _signing_key(secret), ALGORITHM, {"kid": public_key(secret).hex()})
+    return jwt.encode(claims, jwt.Key.load(_signing_key(secret), ALGORITHM), headers={"kid": public_key(secret).hex()})
 
 
 async def ask_gateway(tokens: Tokens, secret: str, wanted: Limits) -> str:

@@ -11,7 +11,7 @@ from tests.support.servers.programs import require_program
 from tools.dev.environment import cache_directory, create_once, run
 from tools.dev.openclaw import NODE
 
-AXE_VERSION = "4.14.1"
+AXE_VERSION = "4.14.2"
 
 
 async def serious_faults(page: Page) -> list[str]:

@@ -25,7 +25,9 @@ def as_account(directory: Path) -> list[str]:
     In that command's own mounts, each closed directory on the way to the code or to `directory` is an open one that
     holds nothing else.
     """
-    needed = dict.fromkeys(Path(each).resolve() for each in (sys.prefix, sys.base_prefix, ROOT, directory))
+    resolved = [Path(each).resolve() for each in (sys.prefix, sys.base_prefix, ROOT, directory)]
+    # The environment names its Python by a path that may lead through a link, such as one of pyenv's.
+    needed = dict.fromkeys([*resolved, Path(sys.base_prefix)])
     closed = {parent for path in needed for parent in path.parents if not parent.stat().st_mode & stat.S_IXOTH}
     hidden = [path for path in needed if closed.intersection(path.parents)]
     quoted_by_descriptor = {number: shlex.quote(str(path)) for number, path in enumerate(hidden, 3)}

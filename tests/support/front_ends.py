@@ -19,7 +19,7 @@ from tests.support.waiting import wait_until
 from tools.dev.environment import ROOT, cache_directory, create_once, run
 from tools.dev.openclaw import NODE
 
-AG_UI_VERSION, AI_VERSION = "1.0.5", "7.1.5"
+AG_UI_VERSION, AI_VERSION = "1.0.7", "7.1.27"
 """AG-UI's client as one module for a browser."""
 PAGES = ROOT / "worker_agent" / "examples" / "front_ends"
 _FONTS = [f"--loader:.{suffix}=file" for suffix in ("woff2", "woff", "ttf")]

@@ -114,7 +114,8 @@ def test_the_autoscaler_creates_and_removes_services(client: ClusterClient) -> N
     finally:
         client.scaling.set_size("gpt", 2)
         wait_until(lambda: not client.instances.list().instances, "the instance is removed")
-    wait_until(lambda: manager.states().keys() == before, "the service is removed")
+    # `before` may hold the service of that earlier instance, which is removed after its record.
+    wait_until(lambda: instance not in manager.states(), "the service is removed")
 
 
 def test_joined_worker_service(client: ClusterClient) -> None:

@@ -28,7 +28,7 @@ VOICE = "en/en_US/ljspeech/medium/en_US-ljspeech-medium.onnx"
 START_TIMEOUT_S = 300
 CONVERTERS = {
     "gguf": ("gguf", "huggingface-hub", "ml-dtypes", "safetensors"),
-    "speech": ("torch==2.13.0", "transformers", "ctranslate2"),
+    "speech": ("torch==2.16.0", "transformers", "ctranslate2"),
 }
 
 

@@ -11,7 +11,7 @@ from tools.dev.environment import cache_directory, create_once, run
 VERSION = "2026.9.6"
 OLDER_VERSION = "2026.9.4"
 """A version that refuses the files which `VERSION` has written."""
-NODE = conda_package.CondaPackage("nodejs", "24", "node", accepts_any_version=False)
+NODE = conda_package.CondaPackage("nodejs", "26", "node", accepts_any_version=False)
 
 
 def directories() -> tuple[str, str]:

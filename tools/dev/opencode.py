@@ -10,7 +10,7 @@ from tools.dev import conda_package
 from tools.dev.environment import cache_directory, create_once, run
 from tools.dev.openclaw import NODE
 
-VERSION = "1.19.5"
+VERSION = "1.19.6"
 
 
 def install() -> Path:

@@ -15,16 +15,23 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import immutables
 from filelock import FileLock
 
 from tools.dev.environment import LOCK_NAME, ROOT, InstallError, cache_directory, create_once, run, run_uv
 
-PYTHON_VERSION = "3.11"
+PYTHON_VERSION = "3.14"
 PYTHON = "Scripts/python.exe"
 MAKE_COMMANDS = """
 import sys, distlib.scripts
 distlib.scripts.ScriptMaker(None, sys.prefix + "/Scripts").make_multiple(sys.argv[1:])
 """
+AVOID_MISSING_FUNCTIONS = """
+import sys, _winapi
+del _winapi.CopyFile2
+sys.modules["_wmi"] = None
+"""
+"""Wine 8 aborts in these two. `shutil` and `platform` can do without them."""
 TEST_PACKAGES = ("distlib", "hypothesis", "pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist")
 
 
@@ -64,6 +71,7 @@ def _create_python(directory: Path, prefix: Path) -> None:
         shutil.rmtree(directory / name, ignore_errors=True)
     for library in directory.glob("Library/bin/*.dll"):  # Otherwise they would have to be on every process's PATH.
         shutil.copy(library, directory)
+    (directory / "Lib/sitecustomize.py").write_text(AVOID_MISSING_FUNCTIONS)
     # Users run in a virtual environment, whose launchers put extra processes between a parent and its child.
     venv = ["-m", "venv", "--without-pip", windows_path(directory / "venv")]
     run(["wine", directory / "python.exe", *venv], "creating a virtual environment", _variables(prefix))
@@ -72,7 +80,12 @@ def _create_python(directory: Path, prefix: Path) -> None:
 def _install_packages(directory: Path, prefix: Path) -> None:
     packages = directory / "Lib/site-packages"
     target = [f"--target={packages}", "--python-platform=windows", f"--python-version={PYTHON_VERSION}"]
+    # This library has no wheel, and there is no compiler for Windows here. It falls back to its code in pure Python.
+    shutil.copytree(Path(immutables.__file__).parent, packages / "immutables", dirs_exist_ok=True)
+    excluded = directory / "excluded.txt"
+    excluded.write_text("immutables\n")
     wanted = [
+        f"--excludes={excluded}",
         f"--directory={ROOT}",
         f"--constraint={LOCK_NAME}",
         "--requirement=pyproject.toml",

@@ -3,6 +3,7 @@
 It answers recordings, such as voice messages. For live calls, see tools/docs/agents/phone.md.
 
 Set OPENAI_API_KEY or OPENAI_BASE_URL. Piper is under the GPL and runs as a separate program.
+Use Python 3.14, because both speech packages need onnxruntime, which has no build for 3.15 yet.
 
     pip install '/path/to/checkout[llm]' faster-whisper piper-tts
     python -m piper.download_voices en_US-ljspeech-medium

@@ -1,7 +1,5 @@
 """The client namespaces for tasks, queues and pools. Routing, batching and retries are in router.py."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import json

@@ -258,13 +258,16 @@ def test_a_checkout_or_another_clusterctl_is_no_installation(tmp_path: Path, mon
     assert environments.find_active_clusterctl() is None
 
 
-def test_images_and_launchers_follow_the_newest_supported_python() -> None:
-    """A new classifier in pyproject.toml cannot leave them behind."""
-    newest = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())[-1]
-    assert newest == ".".join(map(str, PYTHON_MAX))
-    assert f"in python{newest} " in (ROOT / "tools/dev/run").read_text()
+def test_images_and_launchers_follow_the_supported_pythons() -> None:
+    """A new classifier in pyproject.toml, or a new version in .python-version, cannot leave them behind."""
+    supported = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
+    preferred = (ROOT / ".python-version").read_text().strip()
+    assert supported[-1] == ".".join(map(str, PYTHON_MAX))
+    candidates = re.findall(r"python(3\.\d+)", (ROOT / "tools/dev/run").read_text())
+    assert candidates[0] == preferred
+    assert sorted(candidates) == supported
     for name in ("Dockerfile", "Dockerfile.windows"):
-        assert f"ARG BASE=python:{newest}-" in (ROOT / "tools/deploy/docker" / name).read_text()
+        assert f"ARG BASE=python:{preferred}-" in (ROOT / "tools/deploy/docker" / name).read_text()
 
 
 def test_unknown_tool_is_a_usage_error() -> None:

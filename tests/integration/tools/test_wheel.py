@@ -239,5 +239,6 @@ def test_crewai_can_be_installed_beside_it(wheel: Path) -> None:
     account = Account(wheel.parent / "crewai")
     python = install_python(PYTHONS[0], wheel.parent)
     # Without its bound, pip could settle for an ancient CrewAI.
-    commands = account.install(python, "server", f"{wheel}[server]", "crewai>=1.15", bytecode="--compile")
+    crewai = ["crewai>=1.15", "--ignore-requires-python"]  # It does not declare Python 3.14 yet.
+    commands = account.install(python, "server", f"{wheel}[server]", *crewai, bytecode="--compile")
     check_metered_call(account, commands, CREW)

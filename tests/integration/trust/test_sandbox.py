@@ -233,10 +233,10 @@ def test_filling_the_disk_fails_the_task_and_keeps_the_last_version(client: Clus
 
 
 def test_memory_is_limited_even_in_mapped_files(client: ClusterClient) -> None:
-    source = """import mmap, os, time
+    source = """import ctypes, mmap, os, time
 kept = []
 for _ in range(10):
-    os.ftruncate(file := os.memfd_create("hog"), 64 << 20)
+    os.ftruncate(file := ctypes.CDLL(None).memfd_create(b"hog", 0), 64 << 20)
     kept.append(mmap.mmap(file, 0))
     for _ in range(64): kept[-1].write(bytes(1 << 20))
 time.sleep(1000)"""

@@ -6,14 +6,18 @@ from urllib.parse import parse_qs, urlsplit
 
 import requests
 
-from coordinator.local.daemons import program
 from tests.support.waiting import WAIT_S, wait_until
+from tools.dev.models import environment_with
+
+PROVIDER = "oidc-provider-mock==0.4.8"
+"""It does not run on the Authlib that we use, so it has an environment of its own."""
 
 
 class Provider:
     def __init__(self, port: int) -> None:
         self.url = f"http://127.0.0.1:{port}"
-        self._command = [str(program("oidc-provider-mock")), "--port", str(port)]
+        python = environment_with(PROVIDER.replace("==", "-"), PROVIDER, "authlib<1.10")
+        self._command = [str(python.with_name("oidc-provider-mock")), "--port", str(port)]
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:

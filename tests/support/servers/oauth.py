@@ -123,7 +123,7 @@ class OAuthServer:
         """Open a link, and allow access to an account, or else refuse. Return where the browser is sent."""
         form = {"account": account, "unticked": unticked}
         response = self.app.test_client().post(f"/authorize?{urlsplit(link).query}", data=form, base_url=self.url)
-        assert response.status_code == 302, response.text
+        assert response.status_code == 303, response.text
         return str(response.headers["Location"])
 
     def find(self, access_token: str) -> Consent | None:
@@ -180,7 +180,7 @@ class OAuthServer:
             def revoke_old_credential(self, consent: Consent) -> None:
                 pass
 
-        self._server.register_grant(CodeGrant, [CodeChallenge(required=True)])
+        self._server.register_grant(CodeGrant, [CodeChallenge()])
         self._server.register_grant(RefreshGrant)
 
     def _new_token(self, *, grant_type: str, user: Consent, **_: Any) -> dict[str, Any]:
@@ -194,7 +194,7 @@ class OAuthServer:
         if not self.is_google or (is_first and is_offline):
             token["refresh_token"] = f"rt-{secrets.token_hex(16)}"
         if is_first and "openid" in user.scope:
-            token["id_token"] = jwt.encode({"email": user.account}, "k" * 32)
+            token["id_token"] = jwt.encode({"email": user.account}, jwt.Key.from_secret("k" * 32))
         return token
 
     def _save_token(self, token: dict[str, str], request: Any) -> None:

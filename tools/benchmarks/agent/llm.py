@@ -27,7 +27,7 @@ from coordinator.local.local_cluster import LocalCluster, wait_until
 from tools.benchmarks.result import OURS, Emit, emit_quantiles
 from tools.dev.models import api_server, environment_with, llama_server
 
-LITELLM = "litellm[proxy]==1.108.22"
+LITELLM = "litellm[proxy]==1.116.0"
 TIMEOUT_S = 300
 CLAIMS = {
     "batching": "30-50 % more throughput",

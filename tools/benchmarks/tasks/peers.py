@@ -136,7 +136,7 @@ class Taskiq(Peer):
 class Procrastinate(Peer):
     """Defaults. It keeps each job's final status, but has no store for return values."""
 
-    pins = ("procrastinate==3.10.0",)
+    pins = ("procrastinate==3.12.0",)
     server = "postgres"
 
     def configure(self) -> None:

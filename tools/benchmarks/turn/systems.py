@@ -32,8 +32,8 @@ RESTATE_VERSION = "1.8.1"
 RESTATE_SDK = "restate-sdk==1.5.5"
 DBOS = "dbos==3.9.0"
 TEMPORAL = conda_package.CondaPackage("temporalio-cli", "1.7.0", "temporal")
-TEMPORAL_SDK = "temporalio==1.38.0"
-GRANIAN = "granian==2.8.10"
+TEMPORAL_SDK = "temporalio==1.39.0"
+GRANIAN = "granian==3.0.0"
 APPS = "tools.benchmarks.turn"
 NODES = 3
 COPIES = 2

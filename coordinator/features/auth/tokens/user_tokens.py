@@ -87,7 +87,8 @@ def mint_user_token(
         "priority_max": scope.priority_max,
         "allow_schedules": bool(allow_schedules),
     }
-    token = jwt.encode(claims | limits, key, ALGORITHM, {"kid": key.public_key().public_bytes_raw().hex()})
+    headers = {"kid": key.public_key().public_bytes_raw().hex()}
+    token = jwt.encode(claims | limits, jwt.Key.load(key, ALGORITHM), headers=headers)
     if len(token) > CHARS_MAX:
         raise InvalidRequest(f"the user token would have {len(token)} characters, over {CHARS_MAX}; list fewer tasks")
     return token
@@ -106,7 +107,7 @@ def verify(token: str, key: bytes) -> Claims:
     try:
         claims = jwt.decode(
             token,
-            Ed25519PublicKey.from_public_bytes(key),
+            jwt.Key.load(Ed25519PublicKey.from_public_bytes(key), ALGORITHM),
             [ALGORITHM],
             {"require": ["sub", "iat", "exp"], "verify_exp": False, "verify_iat": False},
         )

@@ -44,7 +44,7 @@ pytestmark = pytest.mark.behaviour
 
 full = pytest.mark.full
 MODELS = ["answer", "delegate", "echo", "flaky", "held", "talk"]
-NODE_CLIENT = "openai@6.49.0"
+NODE_CLIENT = "openai@7.83.0"
 
 
 @pytest.fixture(scope="module")
@@ -430,7 +430,7 @@ async def test_usage_includes_the_descendants(cluster: LocalCluster, untrusted: 
 @pytest.mark.timeout(10 * WAIT_S)  # It downloads the client.
 def test_the_node_client(cluster: LocalCluster, tmp_path: Path) -> None:
     """The official Node client gets replies, streams and errors."""
-    node = require_program(CondaPackage("nodejs", "24", "node"))
+    node = require_program(CondaPackage("nodejs", "26", "node"))
     environment = os.environ | {
         "PATH": f"{node.parent}{os.pathsep}{os.environ['PATH']}",
         "OPENAI_BASE_URL": f"http://{gateway_address(cluster, 'w2')}/v1",

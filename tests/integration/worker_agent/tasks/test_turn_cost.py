@@ -17,7 +17,7 @@ from tests.support.waiting import WAIT_S, wait_until
 
 APP = "tests.support.apps.counted:app"
 CALLS_REACHED = {"counted_turn": 4_950, "counted_nothing": 2_260}
-"""On Python 3.11. Later versions make fewer, because they inline comprehensions."""
+"""A task may make a tenth more."""
 STARTUP = """
 import sys
 if any(each.endswith("worker-agent") for each in sys.orig_argv):

@@ -49,6 +49,11 @@ def public(value: object) -> set[str]:
     return {name for name in dir(value) if not name.startswith("_")}
 
 
+def parameters(function: Any) -> list[str]:
+    """Return them as text, because each generic function has type parameters of its own."""
+    return [str(each) for each in inspect.signature(function).parameters.values()]
+
+
 @pytest.mark.parametrize("view", VIEWS)
 def test_every_method_has_a_blocking_form(view: Any) -> None:
     """Each blocking class has the methods and signatures of its asyncio class."""
@@ -57,7 +62,7 @@ def test_every_method_has_a_blocking_form(view: Any) -> None:
     assert public(view) == public(wrapped) - {"on_behalf_of"}  # Only a gateway needs that.
     for name, method in inspect.getmembers(wrapped, inspect.isfunction):
         if name in public(view):
-            assert inspect.signature(getattr(view, name)).parameters == inspect.signature(method).parameters
+            assert parameters(getattr(view, name)) == parameters(method)
 
 
 def test_both_clients_have_the_same_namespaces() -> None:

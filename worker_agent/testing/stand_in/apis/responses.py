@@ -279,7 +279,7 @@ def _summary(text: str) -> Json:
 
 
 def _events(response: Json, answer: Answer) -> Iterator[Event]:
-    started: dict[str, Any] = {
+    started: Json = {
         **response,
         "status": "in_progress",
         "output": [],

@@ -549,6 +549,7 @@ async def test_storage_is_proportional_to_the_turns(turns: int) -> None:
         assert all(second < 2.4 * first for first, second in zip(*sizes, strict=True))
 
 
+@pytest.mark.filterwarnings("ignore:.asyncio.iscoroutinefunction. is deprecated:DeprecationWarning:langgraph")
 async def test_the_store_searches_one_users_items() -> None:
     index: Any = {"dims": 2, "embed": lambda texts: [[each.count("a"), each.count("b")] for each in texts]}
     graph = durable(build(says("out"), store=InMemoryStore(index=index | {"fields": ["text"]})))
@@ -592,6 +593,7 @@ async def test_only_the_unfinished_one_of_parallel_nodes_streams_again() -> None
     async with serve(graph, stream=stream) as tester:
 
         async def the_others_are_recorded() -> None:  # With the subgraph, and the starts of both graphs.
+            await trap.sprung.wait()  # Now the task exists.
             writes = ("node ", "langgraph write")
             while sum(entry.name.startswith(writes) for entry in journal(tester, "1")) < 5:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)

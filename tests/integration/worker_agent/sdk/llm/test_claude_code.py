@@ -15,7 +15,7 @@ from worker_agent.testing import ModelRequest, StandInModel, ToolCall
 
 pytestmark = [pytest.mark.models, pytest.mark.timeout(10 * WAIT_S)]  # The first run downloads 100 MB.
 
-VERSION = "0.2.205"
+VERSION = "0.2.207"
 
 
 def install() -> Path:

@@ -218,7 +218,9 @@ async def test_calls_beside_a_429_keep_their_replies(tasks: Tasks, provider: Pro
     with pytest.raises(ModelOutage):
         await tasks.call(handler, task_id="t")
     assert [each.text for each in await tasks.call(handler, task_id="t")] == list("ABCD")
-    assert [each["messages"][0]["content"] for each in provider.requests].count("b") == 1
+    refused, *answered = (each["messages"][0]["content"] for each in provider.requests)
+    assert refused in ("a", "b"), "the first two calls are sent together"
+    assert sorted(answered) == list("abcd")
 
 
 async def test_a_program_gets_the_error_before_its_task(tasks: Tasks, provider: Provider) -> None:

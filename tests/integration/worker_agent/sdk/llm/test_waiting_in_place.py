@@ -1,6 +1,7 @@
 """A model call that is only a part of a step waits for its provider, so that the step does not start again."""
 
 import asyncio
+import inspect
 import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
@@ -44,7 +45,7 @@ class Agent:
     async def run(self, ask: Callable[[], Any], step: str | Step = "agent") -> Any:
         async def refund_and_ask() -> Any:
             self.refunds += 1
-            return await (ask() if asyncio.iscoroutinefunction(ask) else asyncio.to_thread(ask))
+            return await (ask() if inspect.iscoroutinefunction(ask) else asyncio.to_thread(ask))
 
         declared = replace(step if isinstance(step, Step) else Step(step), inputs=[])
         return await self.handle(lambda ctx: ctx.step(declared, refund_and_ask))

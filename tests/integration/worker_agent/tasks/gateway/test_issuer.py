@@ -43,7 +43,8 @@ class Site:
         now_s = int(time.time())
         claims = {"iss": self.url, "aud": ["x", "app"], "iat": now_s, "exp": now_s + 60} | ANN | changes
         present = {name: value for name, value in claims.items() if value is not None}
-        return await self.issuer.identify(jwt.encode(present, key, algorithm, {"kid": kid}))
+        signing_key = key and jwt.Key.load(key, algorithm)
+        return await self.issuer.identify(jwt.encode(present, signing_key, algorithm, {"kid": kid}))
 
 
 @pytest.fixture
@@ -91,7 +92,8 @@ async def test_another_claim_can_stand_for_the_audience(site: Site) -> None:
 
 async def test_a_cached_token_expires(site: Site) -> None:
     now_s = int(time.time())
-    token = jwt.encode({"iss": site.url, "aud": "app", "iat": now_s, "exp": now_s + 60} | ANN, KEY, "ES256")
+    claims = {"iss": site.url, "aud": "app", "iat": now_s, "exp": now_s + 60} | ANN
+    token = jwt.encode(claims, jwt.Key.load(KEY, "ES256"))
     assert await site.issuer.identify(token)
     site.clock.advance(61)
     with pytest.raises(Unauthenticated, match="expired"):

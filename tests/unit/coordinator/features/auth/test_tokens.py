@@ -124,14 +124,15 @@ async def test_forged_user_tokens_are_refused(tokens: Tokens) -> None:
     """What a verifier knows cannot sign, and even the signer cannot omit the user or the expiry."""
     secret = tokens.create()
     claims, header = {"sub": "ann", "iat": 0, "exp": 60}, {"kid": public_key(secret).hex()}
-    key = _signing_key(secret)
+    key = jwt.Key.load(_signing_key(secret), "EdDSA")
+    hash_as_key = jwt.Key.load(Ed25519PrivateKey.from_private_bytes(hash_secret(secret)), "EdDSA")
     await tokens.verifier.authorize(jwt.encode(claims, key, "EdDSA", header), SUBMIT)
     changes: list[dict[str, Any]] = [{"sub": ""}, {"exp": None}, {"exp": 10**6}, {"exp": math.nan}, {"tasks": []}]
     changes += [{"iat": 10**6, "exp": 10**6 + 1}, {"tasks": [1]}, {"priority_max": 0}]
     for forged in (
-        jwt.encode(claims, "", "none", header),
-        jwt.encode(claims, public_key(secret), "HS256", header),
-        jwt.encode(claims, Ed25519PrivateKey.from_private_bytes(hash_secret(secret)), "EdDSA", header),
+        jwt.encode(claims, None, "none", header),  # type: ignore[arg-type]
+        jwt.encode(claims, jwt.Key.from_secret(public_key(secret)), "HS256", header),
+        jwt.encode(claims, hash_as_key, "EdDSA", header),
         jwt.encode(claims, key, "EdDSA"),
         *(jwt.encode(claims | change, key, "EdDSA", header) for change in changes),
         "a.b.\udcff",
