@@ -11,6 +11,7 @@ import site
 import subprocess
 import sys
 import tempfile
+import urllib.error
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -75,7 +76,7 @@ def speech_variables() -> dict[str, str]:
     """Install what the voice example needs, and return the environment variables with which it finds it."""
     packages = cache_directory() / f"speech-{sys.implementation.cache_tag}"
     install = ["install", f"--python={sys.executable}", f"--directory={ROOT}", f"--constraint={LOCK_NAME}"]
-    install += [f"--target={packages}", "faster-whisper", "piper-tts"]
+    install += [f"--target={packages}", "faster-whisper", "piper-tts", "av<19"]  # As in the example.
     create_once(packages, lambda: run_uv(ROOT, install, "installing the speech packages"))
     convert = ["-m", "ctranslate2.converters.transformers", "--model=openai/whisper-tiny", "--quantization=int8"]
     whisper = _build("whisper", *convert, "--copy_files=tokenizer.json", "--output_dir", converter="speech")
@@ -107,6 +108,9 @@ def api_server(
                 raise InstallError(f"{command[0]} exited with status {process.returncode}: {log.read()[-1000:]!r}")
             try:
                 urllib.request.urlopen(url + probe, timeout=5).close()
+            except urllib.error.HTTPError as error:
+                error.close()
+                return False
             except OSError:
                 return False
             return True

@@ -5,7 +5,7 @@ It answers recordings, such as voice messages. For live calls, see tools/docs/ag
 Set OPENAI_API_KEY or OPENAI_BASE_URL. Piper is under the GPL and runs as a separate program.
 Use Python 3.14, because both speech packages need onnxruntime, which has no build for 3.15 yet.
 
-    pip install '/path/to/checkout[llm]' faster-whisper piper-tts
+    pip install '/path/to/checkout[llm]' faster-whisper piper-tts 'av<19'    # faster-whisper fails on a later PyAV
     python -m piper.download_voices en_US-ljspeech-medium
     export PIPER_VOICE=$PWD/en_US-ljspeech-medium.onnx WHISPER_MODEL=base    # a size or a directory
     clusterctl dev --app worker_agent.examples.voice:app --workers 1
