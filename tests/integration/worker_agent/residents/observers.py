@@ -21,6 +21,13 @@ from tests.support.waiting import WAIT_S, wait_until
 APP = "tests.support.apps.residents:app"
 CLUSTERS_VARIABLE = "TEST_CLUSTERS_DIRECTORY"
 """Names the directory that holds the directories of the tests' clusters. conftest.py sets it."""
+DATA_DIRECTORIES = (
+    "*/data",  # A cluster's configured workers.
+    "*/data/_instances/*/*/data",  # The instances that it starts.
+    "*/cluster/data",  # `clusterctl dev`.
+    "*/cluster/machines/*/data",  # Network hosts.
+)
+"""Where the workers' data is in that directory. A recursive search would visit the files of all other tests."""
 
 
 def tell(client: ClusterClient, user: str, **order: Any) -> dict[str, Any]:
@@ -31,12 +38,13 @@ def tell(client: ClusterClient, user: str, **order: Any) -> dict[str, Any]:
 
 def directory_of(run: str) -> Path | None:
     """Return the directory in which a run of the program works, while it exists."""
-    # `Path.glob` would raise if a worker, also of another test, deleted a directory meanwhile.
-    pattern = Path(os.environ[CLUSTERS_VARIABLE], "*/data/_apps/*/tmp/*/workspaces-*/*/workspace/starts")
-    for path in map(Path, glob.glob(str(pattern), include_hidden=True)):
-        with suppress(OSError):
-            if path.read_text().split()[-1:] == [run]:
-                return path.parent
+    for data_directory in DATA_DIRECTORIES:
+        pattern = Path(os.environ[CLUSTERS_VARIABLE], data_directory, "_apps/*/tmp/*/workspaces-*/*/workspace/starts")
+        # `Path.glob` would raise if a worker, also of another test, deleted a directory meanwhile.
+        for path in map(Path, glob.glob(str(pattern), include_hidden=True)):
+            with suppress(OSError):
+                if path.read_text().split()[-1:] == [run]:
+                    return path.parent
     return None
 
 
