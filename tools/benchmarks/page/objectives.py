@@ -8,7 +8,7 @@ from typing import NamedTuple
 from tools.benchmarks.availability.load import RECOMMENDED
 from tools.benchmarks.page import availability, overload, scaling, targets
 from tools.benchmarks.page.selection import Selection
-from tools.benchmarks.page.tables import NO_RESULT, cell, table
+from tools.benchmarks.page.tables import NO_RESULT, ZERO, cell, table
 
 REQUESTS_MIN = 30_000
 """If none of so many is bad, 99.99 % is shown with a confidence of 95 %."""
@@ -60,6 +60,9 @@ def _horizontal_scaling(run: Selection) -> Finding:
         verdict = Verdict.NOT_SHOWN
     else:
         verdict = Verdict.MET
+
+    if failed:  # Otherwise a full fleet would hide the reason.
+        condition = f"{cell(failed, ZERO)} of the requests failed, on one machine"
     return Finding(f"{cell(working)} instances", verdict, condition)
 
 
