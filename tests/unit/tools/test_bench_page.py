@@ -309,7 +309,7 @@ def test_the_chart_has_a_point_for_each_result() -> None:
     ("working", "failed_by_phase", "cells"),
     [
         (100, {"steady": 0, "kills": 0, "restart": 0, "starved machine": 50}, "| 100 instances | Met |"),
-        (100, {"steady": 0, "kills": 1, "restart": 0}, "| 100 instances | **Missed** |"),
+        (100, {"steady": 0, "kills": 1, "restart": 0}, "| 100 instances | **Missed** | **1** of the requests failed"),
         (99, {"steady": 0, "kills": 0, "restart": 0}, "| 99 instances | **Not shown** |"),
         (100, {"steady": 0}, "100+ instances | **No result** | **Not shown** |"),
     ],
