@@ -1242,7 +1242,7 @@ class GetStatusResponse(Record, proto="cluster.GetStatusResponse"):
     launches_in_progress: int = 0
     """Launches that have not ended."""
     cluster_version: int = 0
-    """Commands introduced up to this version are enabled. It rises once every master supports a higher one."""
+    """Commands introduced up to this version are enabled. It rises once every daemon supports a higher one."""
     pools: int = 0
     """Number of task pools."""
     progress: Sequence[str] = field(default_factory=list)
@@ -2548,6 +2548,8 @@ class TaskInfo(Record, proto="task.TaskInfo"):
     """`waiting_reason` without causes, advice and other users' work. A user's token gets only this."""
     waiting_cause: str = ""
     """The cause that `waiting_reason` names, if the task is paused or waits for a provider."""
+    cluster_version: int = 0
+    """The cluster version when it was accepted, whose rules it keeps; 0 if that was below 3."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -1,13 +1,17 @@
 """Raise the cluster version when a rolling upgrade completes.
 
 Invariant: the leader proposes a version only after every configured master reported support for it in the same round
-of calls. A majority is not enough, because an unreachable master may come back with the old software.
+of calls, and every registered worker in its Hello. A majority of the masters is not enough, because an unreachable one
+may come back with the old software. A worker that is down does not count: it is refused if it comes back too old.
+
+A new cluster has no upgrade to wait for, so it starts at its first leader's version.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable, Mapping
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model.errors import CoordinatorError
@@ -20,16 +24,26 @@ POLL_S = 0.5
 _log = logging.getLogger(__name__)
 
 
-async def raise_cluster_version(master: MasterContext, channels: MasterChannels) -> None:
-    """Poll the other masters until the cluster is at this software's version. Runs on the leader."""
+async def raise_cluster_version(
+    master: MasterContext, channels: MasterChannels, worker_versions: Callable[[], Mapping[str, int]]
+) -> None:
+    """Poll the other daemons' versions until the cluster is at this software's. Runs on the leader."""
+    is_new = not master.raft.state.cluster_id
     while master.raft.state.cluster_version < supported_version():
-        others = [other.id for other in master.config.masters if other.id != master.self_id]
         try:
-            reports = await asyncio.gather(*map(channels.get_master, others))
-            version = min([supported_version(), *(report.cluster_version_max for report in reports)])
+            version = supported_version()
+            if not is_new:
+                master_versions = await _read_master_versions(master, channels)
+                version = min([version, *master_versions, *worker_versions().values()])
             if version > master.raft.state.cluster_version:
                 operation = command_pb2.SetClusterVersion(version=version)
                 await master.raft.propose(command_pb2.Command(cause="upgrade", set_cluster_version=operation))
         except CoordinatorError as error:
             _log.debug("cannot raise the cluster version yet: %s", error)
         await asyncio.sleep(POLL_S)
+
+
+async def _read_master_versions(master: MasterContext, channels: MasterChannels) -> list[int]:
+    others = [other.id for other in master.config.masters if other.id != master.self_id]
+    reports = await asyncio.gather(*map(channels.get_master, others))
+    return [report.cluster_version_max for report in reports]

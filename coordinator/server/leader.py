@@ -194,7 +194,7 @@ class LeaderDriver:
         background = (
             self._watch_discovery(),
             self.membership.run(),
-            raise_cluster_version(self._master, self._channels),
+            raise_cluster_version(self._master, self._channels, self.control.supported_versions),
             *(run(self._master) for part in server_parts() for run in part.leader_tasks),
         )
         for work in background:

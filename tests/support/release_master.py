@@ -11,6 +11,7 @@ from dataclasses import replace
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common import feature_list as features
 from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.core.control.feature import ControlPart, LeaderContext, Subscription
 from coordinator.core.control.interface import Event, ProposalEnded, Propose, Reaction
@@ -20,7 +21,7 @@ from coordinator.core.serving import Master, ServerPart
 from coordinator.features.cron.machine import jobs, part
 from coordinator.server.main import main
 
-NEW_VERSION = machine.CLUSTER_VERSION + 1
+NEW_VERSION = CLUSTER_VERSION + 1
 JOB = "yearly"
 
 
@@ -62,6 +63,6 @@ if __name__ == "__main__":
     older = {name: handler for name, handler in part.PART.handlers[1].items() if name != "set_job_paused"}
     part.PART = replace(part.PART, handlers={**part.PART.handlers, 1: older})
     if sys.argv.pop(1) == "new":
-        machine.CLUSTER_VERSION = NEW_VERSION
+        machine.CLUSTER_VERSION = NEW_VERSION  # type: ignore[attr-defined]
         features.FEATURES += (features.Feature("pauser", "__main__:MACHINE", "__main__:CONTROL", "__main__:SERVER"),)
     main()

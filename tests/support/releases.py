@@ -8,13 +8,13 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.runtime.build import PACKAGES
-from coordinator.core.machine.machine import CLUSTER_VERSION
 from tools.dev.environment import ROOT
 
-PREVIOUS_RELEASE = "e9dc38059b60c48e4c840b73514c1908a4b02f69"
-"""The commit of version 0.1.0. Unlike a tag, it is in every clone that has the history."""
-_VERSION_FILE = "coordinator/core/machine/machine.py"
+PREVIOUS_RELEASE = "29f91828d3a1746a76884f6afed46e33a97fdbe0"
+"""The commit of version 0.2.0. Unlike a tag, it is in every clone that has the history."""
+_VERSION_FILE = "coordinator/common/model/cluster_version.py"
 
 
 @dataclass(frozen=True)

@@ -40,7 +40,6 @@ from worker_agent.cluster.cron.service import LaunchService
 from worker_agent.cluster.cron.task_launch import LaunchTask
 from worker_agent.cluster.registration import Registrar
 from worker_agent.cluster.replication.transport import Replication
-from worker_agent.cluster.session.assignments import AssignmentTracker
 from worker_agent.cluster.session.driver import HeartbeatObserver, SessionDriver
 from worker_agent.cluster.session.interface import SessionTimeouts
 from worker_agent.cluster.session.key_cache import KeyCache
@@ -94,7 +93,7 @@ class ClusterParts:
         """What the leader is told about this worker. It gets its addresses when the ports are bound."""
         self.session = _create_session(context, self.node, accepted_cluster_id)
         context.links.slowdown = self.session.slowdown
-        self.assignments = AssignmentTracker(context.stored, config.state.min_in_sync)
+        self.assignments = context.assignments
         self.registrar = Registrar(config, discovery, self.node, self.assignments)
 
         # Who may call.

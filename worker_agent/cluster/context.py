@@ -15,7 +15,7 @@ from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLinks
 from coordinator.common.runtime.endpoints import WorkerPort
 from coordinator.common.tls.credentials import Credentials
-from worker_agent.cluster.session.assignments import Stored
+from worker_agent.cluster.session.assignments import AssignmentTracker, Stored
 from worker_agent.cluster.session.cluster_clock import ClusterClock
 from worker_agent.cluster.session.contact import LeaderContact
 from worker_agent.common.link.client import Links
@@ -37,6 +37,7 @@ class WorkerContext:
     directory: Path
     stored: Stored | None
     """The assignment that was on the disk at the start."""
+    assignments: AssignmentTracker
     credentials: Credentials | None
     confinement: Confinement
     clock: Clock
@@ -47,6 +48,14 @@ class WorkerContext:
     state_calls: StateCalls
     links: Links
     relays: Relays
+
+    def cluster_version(self) -> int:
+        """Return the cluster version as this worker knows it, or 0 if that is below 3.
+
+        Every running daemon supports it. Workers learn of a rise at different times, so accept a new message or field
+        at any version, and send or store it only from its version on.
+        """
+        return self.assignments.cluster_version
 
     @property
     def heartbeat_s(self) -> float:

@@ -28,7 +28,7 @@ from coordinator.common.runtime.threads import in_thread
 from coordinator.common.tls import certificates
 from coordinator.common.tls.credentials import daemon_credentials
 from worker_agent.cluster.context import ASSIGNMENT_FILE, WorkerContext, find_shard_workers
-from worker_agent.cluster.session.assignments import Stored, decode
+from worker_agent.cluster.session.assignments import AssignmentTracker, Stored, decode
 from worker_agent.cluster.session.cluster_clock import ClusterClock
 from worker_agent.cluster.session.contact import LeaderContact
 from worker_agent.cluster.task_layer import LoadConfig, OpenTaskLayer, TaskLayer
@@ -126,6 +126,7 @@ async def _open_context(
         endpoints=endpoints,
         directory=directory,
         stored=stored,
+        assignments=AssignmentTracker(stored, config.state.min_in_sync),
         credentials=credentials,
         confinement=confinement,
         clock=clock,

@@ -68,6 +68,7 @@ class StoredTask:
             patience_s=patience_s,
             thread=task.thread,
             thread_position=task.thread_position,
+            cluster_version=task.cluster_version,
         )
 
     async def load(self, last_attempt: int | None = None) -> None:

@@ -138,6 +138,7 @@ class TaskParts:
             quotas=client.quotas.policy_cache,
             grants=cluster.grants,
             clock=context.cluster_clock,
+            cluster_version=context.cluster_version,
         )
         deliveries = Deliveries(client.internal.send_state, context.cluster_clock)
         self.intake = Intake(self.owners, router, callers, client.quotas, deliveries, config.tasks)

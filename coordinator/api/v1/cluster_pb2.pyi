@@ -539,7 +539,7 @@ class GetStatusResponse(_message.Message):
     launches_in_progress: _builtins.int
     """Launches that have not ended."""
     cluster_version: _builtins.int
-    """Commands introduced up to this version are enabled. It rises once every master supports a higher one."""
+    """Commands introduced up to this version are enabled. It rises once every daemon supports a higher one."""
     pools: _builtins.int
     """Number of task pools."""
     critical_problems: _builtins.int

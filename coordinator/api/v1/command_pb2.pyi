@@ -598,7 +598,7 @@ Global___Command: _TypeAlias = Command  # noqa: Y015
 
 @_typing.final
 class SetClusterVersion(_message.Message):
-    """Raises the cluster version. The leader proposes it once every master supports the version."""
+    """Raises the cluster version. The leader proposes it once every master and worker supports the version."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -1427,6 +1427,7 @@ class TaskAssignment(_message.Message):
     IS_RELEASED_FIELD_NUMBER: _builtins.int
     RESIDENT_ATTEMPT_ID_FIELD_NUMBER: _builtins.int
     IS_ADDITIONAL_FIELD_NUMBER: _builtins.int
+    CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task."""
     attempt: _builtins.int
@@ -1483,6 +1484,8 @@ class TaskAssignment(_message.Message):
     """For a turn of a resident: the attempt whose handler process it must share."""
     is_additional: _builtins.bool
     """Its user already has a task running in this pool, so it may not use a kept slot. Never set for P0."""
+    cluster_version: _builtins.int
+    """See TaskInfo."""
     @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The caller's W3C trace context."""
@@ -1539,10 +1542,11 @@ class TaskAssignment(_message.Message):
         is_released: _builtins.bool = ...,
         resident_attempt_id: _builtins.int = ...,
         is_additional: _builtins.bool = ...,
+        cluster_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["crash_group", b"crash_group", "notice", b"notice"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempt", b"attempt", "claimed_unix_ms", b"claimed_unix_ms", "crash_group", b"crash_group", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "is_additional", b"is_additional", "is_listener", b"is_listener", "is_released", b"is_released", "isolate", b"isolate", "journal", b"journal", "log_bytes", b"log_bytes", "may_be_full", b"may_be_full", "name", b"name", "notice", b"notice", "outputs", b"outputs", "pauses", b"pauses", "pool", b"pool", "priority", b"priority", "resident_attempt_id", b"resident_attempt_id", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempt", b"attempt", "claimed_unix_ms", b"claimed_unix_ms", "cluster_version", b"cluster_version", "crash_group", b"crash_group", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "is_additional", b"is_additional", "is_listener", b"is_listener", "is_released", b"is_released", "isolate", b"isolate", "journal", b"journal", "log_bytes", b"log_bytes", "may_be_full", b"may_be_full", "name", b"name", "notice", b"notice", "outputs", b"outputs", "pauses", b"pauses", "pool", b"pool", "priority", b"priority", "resident_attempt_id", b"resident_attempt_id", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -291,12 +291,15 @@ class Hello(_message.Message):
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
     APPLIED_GENERATION_FIELD_NUMBER: _builtins.int
     LAUNCHES_FIELD_NUMBER: _builtins.int
+    CLUSTER_VERSION_MAX_FIELD_NUMBER: _builtins.int
     cluster_name: _builtins.str
     """Its configured cluster name. A mismatch is refused."""
     protocol_version: _builtins.int
     """Version of the session protocol; 1 now."""
     applied_generation: _builtins.int
     """Generation of the last assignment that it has applied."""
+    cluster_version_max: _builtins.int
+    """The highest cluster version that it supports; 0 if that is below 3."""
     @_builtins.property
     def node(self) -> _types_pb2.Node:
         """The worker's self-description. State and timestamps are ignored."""
@@ -313,10 +316,11 @@ class Hello(_message.Message):
         protocol_version: _builtins.int = ...,
         applied_generation: _builtins.int = ...,
         launches: _abc.Iterable[Global___LaunchReport] | None = ...,
+        cluster_version_max: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "cluster_name", b"cluster_name", "launches", b"launches", "node", b"node", "protocol_version", b"protocol_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "cluster_name", b"cluster_name", "cluster_version_max", b"cluster_version_max", "launches", b"launches", "node", b"node", "protocol_version", b"protocol_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1019,12 +1023,15 @@ class Assignment(_message.Message):
     COPY_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     MASTERS_FIELD_NUMBER: _builtins.int
     MIN_IN_SYNC_FIELD_NUMBER: _builtins.int
+    CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     generation: _builtins.int
     """Raft index at which it was decided."""
     copy_bytes_per_s: _builtins.int
     """Rate limit for sending shard copies; 0 means unlimited."""
     min_in_sync: _builtins.int
     """See Settings."""
+    cluster_version: _builtins.int
+    """The cluster version; 0 while that is below 3."""
     @_builtins.property
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardAssignment]:
         """The shards to hold. The worker releases all others."""
@@ -1051,10 +1058,11 @@ class Assignment(_message.Message):
         copy_bytes_per_s: _builtins.int = ...,
         masters: _abc.Iterable[_builtins.str] | None = ...,
         min_in_sync: _builtins.int = ...,
+        cluster_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_bytes_per_s", b"copy_bytes_per_s", "generation", b"generation", "jobs", b"jobs", "masters", b"masters", "min_in_sync", b"min_in_sync", "peers", b"peers", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_version", b"cluster_version", "copy_bytes_per_s", b"copy_bytes_per_s", "generation", b"generation", "jobs", b"jobs", "masters", b"masters", "min_in_sync", b"min_in_sync", "peers", b"peers", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

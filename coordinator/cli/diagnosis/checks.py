@@ -190,7 +190,7 @@ def _versions(survey: Survey) -> Results:
         yield "warning", f"mixed builds ({versions}); finish the upgrade"
     status = survey.status
     if (newest := max((each.cluster_version_max for each in status.masters), default=0)) > status.cluster_version:
-        yield "warning", f"cluster version {newest} is not enabled yet; upgrade and start every master"
+        yield "warning", f"cluster version {newest} is not enabled yet; upgrade the daemons that `status` names"
     yield "ok", f"all run {survey.client_version}, cluster version {status.cluster_version}"
     if survey.error or survey.apps_error:
         yield "warning", f"apps not checked: {survey.apps_error or 'the masters are unavailable'}"

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 
 from coordinator.api.v1 import session_pb2
 from coordinator.common.model import Move, MoveKind, MovePhase, Shard
+from coordinator.common.model.cluster_version import WORKERS_VERSION_MIN
 from coordinator.common.model.codec import shard_to_proto
 from coordinator.common.model.node import count_copies
 from coordinator.core.control.feature import control_parts
@@ -62,8 +63,10 @@ class AssignmentIndex:
 
     def take(self, state: State, changes: Iterable[Change]) -> set[str]:
         """Apply changes to the index, and return the workers whose assignment changed."""
-        self._state = state
         affected: set[str] = set()
+        if state.cluster_version != self._state.cluster_version:
+            affected.update(state.nodes)
+        self._state = state
         for change in changes:
             if isinstance(change, ShardChanged):
                 affected |= self._on_shard_changed(change.before, change.after)
@@ -162,6 +165,8 @@ def build_assignment(state: State, node_id: str, index: AssignmentIndex | None =
         masters=[member.grpc_address for member in state.members],
         min_in_sync=state.settings.min_in_sync,
     )
+    if state.cluster_version >= WORKERS_VERSION_MIN:
+        assignment.cluster_version = state.cluster_version
     for section in index.sections:
         section.fill(assignment, node_id)
     # Concatenated protobuf messages parse as one message with their repeated fields appended.

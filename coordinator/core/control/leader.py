@@ -210,6 +210,10 @@ class LeaderControl:
         """Return the session status of every worker that has connected in this term, by id."""
         return self._membership.sessions(self._now if now is None else now)
 
+    def supported_versions(self) -> dict[str, int]:
+        """Return the highest cluster version that each registered worker is known to support, by id."""
+        return self._membership.supported_versions()
+
     def metrics(self, node_id: str) -> session_pb2.NodeMetrics | None:
         """Return a worker's latest metrics, or None before its first heartbeat in this term."""
         return self._membership.metrics(node_id)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.config.settings import SessionSettings
 from coordinator.common.model import Monotonic, Node, NodeState
+from coordinator.common.model.cluster_version import WORKERS_VERSION_MIN
 from coordinator.common.model.codec import node_from_proto
 from coordinator.common.model.slowness import WrongSuspicions
 from coordinator.core.control.interface import SessionOpened
@@ -137,6 +138,21 @@ def hello_problem(
             f"{node.grpc_address} an id of its own, or stop the other first"
         )
     return ""
+
+
+def supported_version(hello: session_pb2.Hello) -> int:
+    """Return the highest cluster version that a worker supports."""
+    return max(hello.cluster_version_max, WORKERS_VERSION_MIN - 1)
+
+
+def version_problem(hello: session_pb2.Hello, cluster_version: int) -> str:
+    """Return an error message if a worker's software is too old for the cluster, otherwise an empty string."""
+    if supported_version(hello) >= cluster_version:
+        return ""
+    return (
+        f"the cluster version is {cluster_version}, but the software of worker {hello.node.id} supports up to "
+        f"{supported_version(hello)}; install the masters' release on it"
+    )
 
 
 def close_reason(liveness: LivenessRecord, record: Node | None) -> tuple[str, bool]:

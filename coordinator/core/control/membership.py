@@ -17,6 +17,7 @@ Invariants
 6. Stateless workers have longer heartbeat and suspicion timers (`SessionSettings.for_worker`), but the same lease.
 7. Slow is not dead. Both deadlines are later while the worker's or the leader's timers run late (slowness.py).
    Separately, the suspicion timeout doubles, once, after a suspicion that the worker has refuted.
+8. Only a worker that supports the cluster version has a session.
 
 If two processes use one id, the newest Hello wins, so restarts take effect immediately. The exception is an older
 process that is still responsive at a different gRPC address. That is a misconfiguration, so the newcomer is refused and
@@ -64,6 +65,8 @@ from coordinator.core.control.liveness import (
     describe_silence,
     hello_problem,
     responsive_workers,
+    supported_version,
+    version_problem,
 )
 from coordinator.core.control.proposals import ProposalOutcome, Proposals
 from coordinator.core.control.shards.reports import FailoverHints
@@ -165,6 +168,16 @@ class Membership:
                 slowdowns[name] = liveness.metrics.slowdown
         return sorted(name for name, slowdown in slowdowns.items() if slowdown >= STARVED_SLOWDOWN)
 
+    def supported_versions(self) -> dict[str, int]:
+        """Return the highest cluster version of each registered worker. Until it connects, assume the current one."""
+        versions = {}
+        for record in self._state.nodes.values():
+            liveness = self._liveness.get(record.id)
+            if record.state in REGISTERED:
+                hello = liveness.opened.hello if liveness else None
+                versions[record.id] = supported_version(hello) if hello else self._state.cluster_version
+        return versions
+
     def session_of(self, node_id: str) -> int | None:
         """Return the id of the worker's open session, or None unless the leader has accepted one with a Welcome."""
         liveness = self._liveness.get(node_id)
@@ -234,8 +247,9 @@ class Membership:
 
     def _on_applied(self, now: Monotonic, event: Applied) -> list[Action]:
         was_bootstrapped = bool(self._state.cluster_id)
+        is_upgraded = event.state.cluster_version != self._state.cluster_version
         self._state = event.state
-        if not was_bootstrapped and event.state.cluster_id:
+        if is_upgraded or (not was_bootstrapped and event.state.cluster_id):
             return self._reconcile_all(now)
         actions: list[Action] = []
         for change in event.changes:
@@ -369,6 +383,9 @@ class Membership:
         if liveness is None or liveness.session is None:
             return []
         session = liveness.session
+        if problem := version_problem(liveness.opened.hello, self._state.cluster_version):
+            liveness.session, liveness.welcomed = None, False
+            return [CloseSession(session, problem, final=True)]
         if not liveness.welcomed:
             if liveness.must_register(record) or liveness.is_expiring:
                 return []

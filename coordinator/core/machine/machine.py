@@ -13,7 +13,7 @@ id, because its cached result could be a thousand times the usual size.
 A bug in a handler is logged and becomes a refusal. Raising would stop every master at the same entry forever. The
 exception is UpgradeRequired, for a command or cluster version from a newer release. Newer masters apply that entry, so
 this one must stop or its state would diverge. The replicated cluster version keeps such commands out of the log until
-every master supports them.
+every daemon supports them.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import LogRecord, WallMs
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.errors import RefusalReason, Refused, UpgradeRequired, reused_request_id
 from coordinator.core.machine import failover, masters, moves, nodes, ranges, recovery, restoring, split_merge
 from coordinator.core.machine.draft import Draft
@@ -37,8 +38,6 @@ from coordinator.core.machine.state import CachedResult, Change, State, Transiti
 
 logger = logging.getLogger(__name__)
 
-CLUSTER_VERSION = 2
-"""The highest cluster version that this software can apply. A release that adds or changes a command raises it."""
 RESULTS_KEPT = 65_536
 """Maximum number of command results that are cached by request id to deduplicate retries.
 
@@ -151,7 +150,7 @@ def _version_refusal(operation: str, required: int, cluster_version: int) -> Ref
     return Refused(
         RefusalReason.PRECONDITION,
         f"{operation} needs cluster version {required}, but the cluster is at version {cluster_version}; "
-        "upgrade and start every master (see `clusterctl status`)",
+        "upgrade every master and worker, and start every master (see `clusterctl status`)",
     )
 
 

@@ -120,6 +120,7 @@ class ClusterReads:
             shard_health=shard_health,
             corrupt_copies=corrupt_copies,
             metrics=metrics,
+            worker_versions=control.supported_versions() if control is not None else {},
             diagnosed=[problem for part in server_parts() for problem in part.diagnose(self._master, state)],
         )
         await self._master.budget.wait()

@@ -67,6 +67,8 @@ class StatusInputs:
     """Corrupt last replicas that are still serving their intact data."""
     metrics: Mapping[str, session_pb2.NodeMetrics] = field(default_factory=dict)
     """The latest metrics by worker id."""
+    worker_versions: Mapping[str, int] = field(default_factory=dict)
+    """The highest cluster version of each registered worker; empty on a follower."""
     diagnosed: Sequence[Problem] = field(default_factory=tuple)
     """What the features have found, including the alerts."""
 
@@ -240,7 +242,7 @@ def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str]
         *_master_disk_problems(inputs),
         *_config_problems(inputs.masters),
         *(problem for part in server_parts() for problem in part.problems(state, inputs.now_ms)),
-        *_version_problems(state, inputs.masters),
+        *_version_problems(state, inputs),
         *_discovery_problems(inputs),
         *map(_describe_name_clash, inputs.clusters_with_same_name),
         *_maintenance_problems(state, inputs),
@@ -360,14 +362,15 @@ def _config_problems(masters: Sequence[cluster_pb2.Master]) -> list[str]:
     ]
 
 
-def _version_problems(state: State, masters: Sequence[cluster_pb2.Master]) -> list[str]:
-    """Name the masters that hold back a rolling upgrade."""
-    newest = max((master.cluster_version_max for master in masters), default=0)
-    behind = [master.id for master in masters if master.cluster_version_max < newest]
+def _version_problems(state: State, inputs: StatusInputs) -> list[str]:
+    """Name the daemons that hold back a rolling upgrade."""
+    newest = max((master.cluster_version_max for master in inputs.masters), default=0)
+    behind = [master.id for master in inputs.masters if master.cluster_version_max < newest]
+    behind += sorted(name for name, version in inputs.worker_versions.items() if version < newest)
     if newest <= state.cluster_version or not behind:
         return []
     return [
-        f"cluster version {newest} is not enabled until every master supports it; "
+        f"cluster version {newest} is not enabled until every master and worker supports it; "
         f"upgrade or start {format_names(behind)}"
     ]
 

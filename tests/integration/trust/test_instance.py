@@ -39,6 +39,7 @@ from coordinator.client import ClusterClient, TaskRequest
 from coordinator.common.config.addresses import split_address
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import key_hash
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Refused, UnknownTask
 from coordinator.common.model.keys import GENERATION_KEY, JOURNAL_PREFIX, SCHEDULE_STATUS_PREFIX
 from coordinator.common.tls import tls
@@ -146,7 +147,9 @@ def client_as(cluster: LocalCluster, caller: Credentials) -> ClusterClient:
 def in_session(joined: Joined) -> Iterator[Any]:
     """Open an instance's session without starting the worker, and yield the leader's first answer."""
     node = types_pb2.Node(id=joined.id, incarnation="1", is_stateless=True, weight=1)
-    hello = session_pb2.Hello(node=node, cluster_name=joined.cluster.config.name, protocol_version=1)
+    hello = session_pb2.Hello(
+        node=node, cluster_name=joined.cluster.config.name, protocol_version=1, cluster_version_max=CLUSTER_VERSION
+    )
     outbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
     outbox.put(session_pb2.OpenRequest(hello=hello))
     with connect(address_of(joined.cluster, "m1"), joined.credentials) as channel:
@@ -221,7 +224,9 @@ def test_an_instance_may_not_choose_its_role_labels_or_weight(cluster: LocalClus
     lies: list[Any] = [{"is_stateless": False}, {"labels": {"secrets": "yes"}}, {"weight": 1000}, {"zone": "z"}]
     for lie in lies:
         node = types_pb2.Node(id="liar", incarnation="1", **{"is_stateless": True, "weight": 1, **lie})
-        hello = session_pb2.Hello(node=node, cluster_name=cluster.config.name, protocol_version=1)
+        hello = session_pb2.Hello(
+            node=node, cluster_name=cluster.config.name, protocol_version=1, cluster_version_max=CLUSTER_VERSION
+        )
         with connect(address_of(cluster, "m1"), joined.credentials) as channel:
             [answer] = SessionServiceStub(channel).Open(iter([session_pb2.OpenRequest(hello=hello)]), timeout=WAIT_S)
         assert "but was admitted with" in answer.farewell.reason

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from coordinator.api.v1 import session_pb2, types_pb2
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.core.control import interface
 
 if TYPE_CHECKING:
@@ -105,6 +106,7 @@ class FakeWorker:
             node=self.world.node_proto(self),
             cluster_name=self.world.config.name,
             protocol_version=1,
+            cluster_version_max=CLUSTER_VERSION,
             applied_generation=self.generation,
             launches=list(self._unsaid.values()),
         )

@@ -21,8 +21,9 @@ from functools import partial
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.common.model import NodeState, WallMs
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.cron import CronJobSpec, LaunchState
-from coordinator.core.machine.machine import CLUSTER_VERSION, apply
+from coordinator.core.machine.machine import apply
 from coordinator.core.machine.state import State, Transition
 from coordinator.core.machine.validate import validate
 from coordinator.features.cron.codec import job_spec_to_proto

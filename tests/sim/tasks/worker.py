@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, cast
 from coordinator.api.v1.dispatch_pb2 import AttemptReply, OutboxMessage, TaskStatus
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import TaskOutput, TaskSubmission, TaskUpdate
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.errors import CoordinatorError, TaskNotFound
 from coordinator.common.model.keys import key_hash
 from coordinator.common.runtime.grpc.errors import encode_error
@@ -60,7 +61,17 @@ class Worker(Process):
         quotas = SimpleNamespace(start_polling=lambda: None, latest=lambda: SimpleNamespace(weight=lambda _: 1))
         this, catalog, config = cast(Any, self), cast(Any, _Catalog()), self.world.config
         self.core = StateCore(this, this, config.state)
-        self.owners = Owners(self.id, config, this, self.core, catalog, cast(Any, quotas), make_grants(self), this)
+        self.owners = Owners(
+            self.id,
+            config,
+            this,
+            self.core,
+            catalog,
+            cast(Any, quotas),
+            make_grants(self),
+            this,
+            cluster_version=lambda: CLUSTER_VERSION,
+        )
         self.owners.node.dispatcher.rng.seed(self.world.rng.random())
         self.owners.start(self)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.core.control import interface
 from coordinator.core.control.shards.reports import Reports
@@ -87,7 +88,7 @@ def operations(actions: list[interface.Action]) -> list[str]:
 def hello(name: str, incarnation: str = "1", address: str = "", weight: float = 1.0) -> session_pb2.Hello:
     """Build a worker's Hello."""
     node = types_pb2.Node(id=name, incarnation=incarnation, weight=weight, grpc_address=address or f"{name}:1")
-    return session_pb2.Hello(node=node, cluster_name="cluster", protocol_version=1)
+    return session_pb2.Hello(node=node, cluster_name="cluster", protocol_version=1, cluster_version_max=CLUSTER_VERSION)
 
 
 def heartbeat(session: int, name: str, sequence: int = 1) -> interface.HeartbeatReceived:

@@ -12,6 +12,7 @@ from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.common.config.sections.cron import CronSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import ManualClock, Monotonic, WallMs
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.cron import CronJobSpec, Launch, LaunchState
 from coordinator.common.model.errors import OutcomeUnknown
 from coordinator.core.control.interface import (
@@ -29,7 +30,7 @@ from coordinator.core.control.interface import (
     Tokens,
 )
 from coordinator.core.control.timers import SubjectBatcher
-from coordinator.core.machine.machine import CLUSTER_VERSION, apply
+from coordinator.core.machine.machine import apply
 from coordinator.core.machine.state import Change, State
 from coordinator.core.machine.validate import validate, validate_step
 from coordinator.features.cron.actions import SendLaunch, StopLaunch

@@ -25,6 +25,7 @@ from coordinator.api import records
 from coordinator.api.conversion import to_proto
 from coordinator.api.v1 import session_pb2, session_pb2_grpc, types_pb2
 from coordinator.client import AsyncClusterClient
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.errors import CoordinatorError, DefiniteError, Refused
 from coordinator.common.rpc.channels import channel_options
 from coordinator.common.tls.certificates import Identity, Role, issue
@@ -135,7 +136,7 @@ class Clients:
     async def _register(self, node_id: str) -> None:
         node = types_pb2.Node(id=node_id, weight=1.0, incarnation="i1", grpc_address="127.0.0.1:1")
         name = self._cluster.config.name
-        hello = session_pb2.Hello(node=node, cluster_name=name, protocol_version=1)
+        hello = session_pb2.Hello(node=node, cluster_name=name, protocol_version=1, cluster_version_max=CLUSTER_VERSION)
         identity = Identity(name, Role.WORKER, node_id)
         files = issue(self._cluster.certificates, identity, datetime.datetime.now(datetime.UTC))
         credentials = Credentials(identity, files)

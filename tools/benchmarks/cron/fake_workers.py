@@ -12,6 +12,7 @@ from pathlib import Path
 
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import Credentials, daemon_credentials
 from worker_agent.cluster.session.stream import MasterStream
@@ -70,7 +71,9 @@ class FakeWorker:
         self._stream.send(request)
 
     def _say_hello(self) -> None:
-        hello = session_pb2.Hello(node=self._node, cluster_name=self._config.name, protocol_version=1)
+        hello = session_pb2.Hello(
+            node=self._node, cluster_name=self._config.name, protocol_version=1, cluster_version_max=CLUSTER_VERSION
+        )
         self._say(session_pb2.OpenRequest(hello=hello))
 
     def _on_response(self, response: session_pb2.OpenResponse) -> None:

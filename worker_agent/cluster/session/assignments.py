@@ -81,7 +81,10 @@ class AssignmentTracker:
         self._generation = 0
         self._writing: Stored | None = None
         self._waiting: Stored | None = None
+        self.cluster_version = 0
+        """The cluster version in the latest durable assignment, also one from before a restart."""
         if stored is not None:
+            self.cluster_version = stored.assignment.cluster_version
             self._record_epochs(stored.assignment)
 
     # Queries
@@ -147,6 +150,7 @@ class AssignmentTracker:
         self._views, ignored = self._build_views(assignment)
         self._jobs = tuple(assignment.jobs)
         self._generation = assignment.generation
+        self.cluster_version = assignment.cluster_version
         next_write = None
         if self._waiting is not None:
             waiting, self._waiting = self._waiting, None

@@ -46,6 +46,7 @@ from typing import assert_never
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.model import Monotonic
 from coordinator.common.model.clock import NO_LEASE
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.errors import OTHER_VERSION_ADVICE
 from coordinator.common.model.slowness import SLOWDOWN_MAX, Lateness, bounded
 from coordinator.common.runtime.backoff import backoff_s
@@ -340,6 +341,7 @@ class WorkerSession:
             protocol_version=PROTOCOL_VERSION,
             applied_generation=self._applied_generation,
             launches=launches,
+            cluster_version_max=CLUSTER_VERSION,
         )
         self._phase = Phase.HANDSHAKING
         self._deadline = _after(now, self._timeout_factor * self._times.welcome_s)

@@ -12,6 +12,7 @@ from typing import Any, Literal, NamedTuple, NewType, Protocol, TypeAlias, cast
 
 import msgspec
 
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.usage import Usage
 from coordinator.fleet.tasks.model import Priority
 from coordinator.fleet.tasks.model_calls import ModelCall
@@ -70,6 +71,8 @@ class Invocation(NamedTuple):
     """Whether this replay only forecasts what the next attempt would do."""
     app_version: str = ""
     """The version of the app that runs the attempt, or "" outside a worker."""
+    cluster_version: int = CLUSTER_VERSION
+    """The cluster version when the task was accepted. The task keeps the rules of that version."""
 
 
 @dataclass(frozen=True)

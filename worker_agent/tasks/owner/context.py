@@ -6,11 +6,13 @@ It refers to no `Owner`, so an owner's components cannot reach each other throug
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.common.config.settings import StateSettings
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.errors import CorruptData
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.fleet.tasks import model
@@ -32,6 +34,8 @@ class OwnerContext:
     refusals: Refusals = field(default_factory=Refusals)
     operations: defaultdict[str, int] = field(default_factory=lambda: defaultdict(int))
     """The State API's count of operations by user. Each request and each message of an attempt adds one."""
+    cluster_version: Callable[[], int] = lambda: CLUSTER_VERSION
+    """Returns the cluster version. See `WorkerContext.cluster_version`."""
     catalog: Catalog = field(default_factory=Catalog)
     """The definitions of the deployed tasks, pipelines and pools. Change it with `TaskNode.set_catalog`."""
     delivery_tasks: dict[str, str] = field(default_factory=dict)

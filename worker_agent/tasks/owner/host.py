@@ -100,6 +100,8 @@ class Owners:
         quotas: PolicyCache,
         grants: Grants,
         clock: ClusterClock,
+        *,
+        cluster_version: Callable[[], int],
     ) -> None:
         self.worker_id = worker_id
         self.catalog = catalog
@@ -114,7 +116,13 @@ class Owners:
             request_own_credit=self._request_own_credit,
         )
         context = OwnerContext(
-            dispatcher, grants, config.state, overlay=core.overlay, refusals=core.refusals, operations=core.operations
+            dispatcher,
+            grants,
+            config.state,
+            overlay=core.overlay,
+            refusals=core.refusals,
+            operations=core.operations,
+            cluster_version=cluster_version,
         )
         self.node = TaskNode(context, config.session.suspect_s)
         self.driver = Driver(self.node)

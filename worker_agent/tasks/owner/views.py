@@ -57,6 +57,7 @@ def publish(task: Task) -> TaskInfo:
         schedule=task.schedule,
         thread=task.thread,
         thread_position=task.thread_position,
+        cluster_version=task.cluster_version,
     )
     if task.trace_context:
         info.trace_context.update(task.trace_context)

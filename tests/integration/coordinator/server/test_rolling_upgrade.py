@@ -19,7 +19,7 @@ def test_a_new_command_is_enabled_only_after_the_last_master_is_upgraded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither the API nor a controller can stop an old master with a new command; a late downgrade exits clearly."""
-    releases = {"m1": "new", "m2": "new", "m3": "old"}
+    releases = {"m1": "old", "m2": "old", "m3": "old"}
 
     def command(daemon: Daemon) -> list[str]:
         arguments = [releases[daemon.id], "--config", str(daemon.config), "--id", daemon.id]
@@ -31,12 +31,16 @@ def test_a_new_command_is_enabled_only_after_the_last_master_is_upgraded(
         cluster.start()
         cluster.wait_leader()
         client = cluster.client(["m1"])
+        wait_until(lambda: "learner" not in {master.role for master in client.status().masters}, "all vote")
+        for name in ("m1", "m2"):
+            releases[name] = "new"
+            cluster.restart(name)
+            cluster.wait_rejoined(name)
         refusal = f"set_job_paused needs cluster version {NEW_VERSION}"
 
         def warnings() -> str:
             return "\n".join(client.status().problems)
 
-        wait_until(lambda: "learner" not in {master.role for master in client.status().masters}, "all vote")
         wait_until(lambda: client.masters.transfer("m2"), "a new master leads")
         wait_until(lambda: refusal in warnings(), "the controller is refused")
         assert "upgrade or start m3" in warnings()

@@ -15,6 +15,7 @@ from grpc import aio
 from coordinator.api.v1 import session_pb2, session_pb2_grpc, types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import ClusterConfig, SecuritySettings
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.rpc.channels import channel_options
 from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.local.local_cluster import make_config
@@ -69,7 +70,13 @@ async def stub(config: ClusterConfig, master: MasterDaemon) -> AsyncIterator[Any
 def hello(worker_id: str = "w1", **changes: Any) -> session_pb2.OpenRequest:
     """Return a valid Hello, with the given fields overridden."""
     node = types_pb2.Node(id=worker_id, weight=1.0, incarnation="i1", grpc_address="127.0.0.1:7301")
-    fields: dict[str, Any] = {"node": node, "cluster_name": "local", "protocol_version": 1, **changes}
+    fields: dict[str, Any] = {
+        "node": node,
+        "cluster_name": "local",
+        "protocol_version": 1,
+        "cluster_version_max": CLUSTER_VERSION,
+        **changes,
+    }
     return session_pb2.OpenRequest(hello=session_pb2.Hello(**fields))
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 import coordinator
-from coordinator.core.machine.machine import CLUSTER_VERSION
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from tests.integration.tools.deploy.hosts import INSTALL_S, Host, Network
 from tests.integration.tools.deploy.load import running_load
 from tests.integration.tools.deploy.test_machines import Site

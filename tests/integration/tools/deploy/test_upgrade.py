@@ -83,9 +83,13 @@ def test_no_request_fails_during_an_upgrade(
                 client.masters.transfer(master_id)
                 assert client.status().cluster_version == old_cluster_version
                 upgrade(master_id)
-            wait_until(lambda: client.status().cluster_version == code.new_cluster_version, "the version is current")
             for worker_id in cluster.worker_ids:
+                assert client.status().cluster_version == old_cluster_version
+                assert any("upgrade or start" in each and worker_id in each for each in client.status().problems)
                 upgrade(worker_id)
+            wait_until(lambda: client.status().cluster_version == code.new_cluster_version, "the version is current")
+            old_load()
+            new_load()
         assert client.join_tokens.create()
         assert client.secrets.rotate_key()
         assert not cluster.exited()

@@ -42,6 +42,7 @@ def invocation_of(assignment: TaskAssignment, app_version: str) -> Invocation:
         thread_position=assignment.thread_position,
         accepted_differences=tuple(assignment.accepted_differences),
         app_version=app_version,
+        cluster_version=assignment.cluster_version,
     )
 
 

@@ -28,6 +28,7 @@ def build_assignment(attempt: OwnerAttempt, context: OwnerContext, now_ms: int) 
     sent.priority = attempt.entry.priority
     sent.arguments = journal.read_arguments(attempt.tenant, row)
     sent.timeout_s = task.timeout_s
+    sent.cluster_version = task.cluster_version
     sent.is_listener = task.is_listener
     sent.submitted_unix_ms = task.submitted_unix_ms
     sent.claimed_unix_ms = now_ms

@@ -72,6 +72,7 @@ class Placement:
     def add(self, entry: LiveTask, row: TaskRow) -> None:
         """Store and place a new task, which has its sequence number."""
         task = row.task
+        task.cluster_version = self._context.cluster_version()
         row.index = NEVER_STORED
         entry.sequence = task.sequence
         if len(task.arguments) > journal.INLINE_CHARS:

@@ -17,6 +17,7 @@ from grpc import aio
 
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.config.settings import ClusterConfig, SecuritySettings
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.rpc.channels import channel_options
 from coordinator.common.tls import tls
 from coordinator.common.tls.authorization import allowed_roles, is_allowed
@@ -227,7 +228,10 @@ async def test_session_id_must_match_the_certificate(cluster: LocalCluster, tmp_
     leader = cluster.client().status().leader_id
     address = next(one.grpc_address for one in cluster.config.masters if one.id == leader)
     said = session_pb2.Hello(
-        node=types_pb2.Node(id="w1", weight=1.0, incarnation="i"), cluster_name="local", protocol_version=1
+        node=types_pb2.Node(id="w1", weight=1.0, incarnation="i"),
+        cluster_name="local",
+        protocol_version=1,
+        cluster_version_max=CLUSTER_VERSION,
     )
     channel: Any
     async with open_channel(address, channel_options(), shown) as channel:

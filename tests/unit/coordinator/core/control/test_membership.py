@@ -6,10 +6,11 @@ import math
 
 import pytest
 
-from coordinator.api.v1 import command_pb2, types_pb2
+from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.common.config.settings import MoveSettings, SessionSettings
 from coordinator.common.model import Monotonic, NodeState
 from coordinator.common.model.clock import LEASE_MARGIN
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.errors import NoLeader, OutcomeUnknown
 from coordinator.common.model.slowness import Lateness
 from coordinator.core.control.assignment import AssignmentIndex
@@ -348,8 +349,8 @@ def test_a_planned_stop_is_recorded_until_the_worker_is_down() -> None:
     stopping = heartbeat(1, "w1", 2)
     stopping.heartbeat.metrics.is_stopping = True
     assert operations(scene.tell(stopping)) == []
-    scene.run(set_cluster_version=command_pb2.SetClusterVersion(version=2))
-    assert operations(scene.settle(scene.tell(stopping))) == ["set_node_stopping"]
+    raised = scene.run(set_cluster_version=command_pb2.SetClusterVersion(version=2))
+    assert operations(scene.settle(raised)) == ["set_node_stopping"]
     assert operations(scene.tell(stopping)) == []
 
     scene.settle(scene.tell(GoodbyeReceived(1, "w1", "asked")))
@@ -522,3 +523,34 @@ def test_a_leader_that_runs_late_is_slower_to_suspect_and_tells_the_workers() ->
     started = scene.now
     assert operations(scene.advance_until_proposal()) == ["suspect_node"]
     assert scene.now - started == pytest.approx(6, abs=0.11)
+
+
+def old_hello(name: str) -> session_pb2.Hello:
+    said = hello(name)
+    said.ClearField("cluster_version_max")
+    return said
+
+
+def test_registered_workers_hold_back_the_cluster_version() -> None:
+    """One that has not connected to this leader may be old. One that is down does not count."""
+    scene = Scene(workers=("unheard",))
+    scene.join(1, "new")
+    scene.settle(scene.tell(SessionOpened(2, old_hello("old"))))
+    current = scene.machine.state.cluster_version
+    assert scene.membership.supported_versions() == {"unheard": current, "new": CLUSTER_VERSION, "old": 2}
+
+    scene.settle(scene.tell(GoodbyeReceived(2, "old", "upgrade")))
+    assert "old" not in scene.membership.supported_versions()
+
+
+def test_a_worker_that_is_older_than_the_cluster_version_has_no_session() -> None:
+    """That also holds for one that has connected while the version was being raised."""
+    scene = Scene()
+    scene.settle(scene.tell(SessionOpened(1, old_hello("w1"))))
+    (closed,) = only(scene.run(set_cluster_version=command_pb2.SetClusterVersion(version=3)), CloseSession)
+    assert (closed.session, closed.final) == (1, True)
+    assert "the cluster version is 3, but the software of worker w1 supports up to 2" in closed.reason
+
+    actions = scene.tell(SessionOpened(2, old_hello("w2")))
+    assert [action.session for action in only(actions, CloseSession)] == [2]
+    assert not operations(actions)

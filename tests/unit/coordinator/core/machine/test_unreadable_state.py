@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.v1 import snapshot_pb2
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.errors import CorruptData, UpgradeRequired
 from coordinator.core.machine.backup import decode_backup, encode_backup
-from coordinator.core.machine.machine import CLUSTER_VERSION
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from tests.unit.coordinator.core.machine.test_shards import cluster
 
