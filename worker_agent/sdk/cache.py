@@ -7,6 +7,7 @@ import json
 from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any
 
 from coordinator.common.model.errors import InvalidRequest
@@ -21,6 +22,9 @@ from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.payloads import ANY_TYPE
 
 TTL_S_MAX = 366 * DAY_S
+_SHARED = ""
+_NO_USER = None
+"""The scopes of keys that belong to no user. Any other scope is a user's name."""
 
 _enclosing_loads: ContextVar[Iterable[str]] = ContextVar("cache loads", default=())
 """The hashed keys whose loaders led to the current call."""
@@ -29,7 +33,9 @@ _enclosing_loads: ContextVar[Iterable[str]] = ContextVar("cache loads", default=
 @must_be_awaited("ctx.cache")
 @dataclass(frozen=True, repr=False)
 class Cache:
-    """Values that all tasks and users share. Changes apply at once, even if the task later fails.
+    """Values for the later tasks of the same user. Changes apply at once, even if the task later fails.
+
+    Tasks without a user have one cache among them. For values that every user may see, use `shared`.
 
     A value keeps its types, like the result of a step. One whose class a deployment has removed counts as a miss.
     """
@@ -42,14 +48,27 @@ class Cache:
     _run_loader: Callable[[str, Callable[[], Any]], Awaitable[Any]]
     _admit: Callable[[str], str]
     """See `Replay.admit`."""
-    _scope: str = ""
+    _is_shared: bool = False
+    _loader_scope: str = ""
+    """Goes into the name of a loader. Journals have that name, so it does not follow from where the value is kept."""
+
+    @property
+    def shared(self) -> Cache:
+        """The cache that the tasks of all users, and those without one, read and change.
+
+        Examples:
+            ```python
+            weather = await ctx.cache.shared.get_or_load(f"weather/{city}", lambda: fetch_weather(city), ttl_s=600)
+            ```
+        """
+        return replace(self, _is_shared=True, _loader_scope="")
 
     @property
     def private(self) -> Cache:
-        """A cache whose keys belong to this task's user alone."""
+        """The same entries as `ctx.cache`, but a task without a user gets InvalidRequest."""
         if not self._user:
             raise InvalidRequest("ctx.cache.private needs a user; submit the task with one")
-        return replace(self, _scope=self._user, _tiers=self._tiers.encrypted(self._user_key))
+        return replace(self, _is_shared=False, _loader_scope=self._user)
 
     async def get(self, key: str, default: Any = None) -> Any:
         """Return a copy of a value.
@@ -58,7 +77,7 @@ class Cache:
             key: The key.
             default: What to return on a miss.
         """
-        text = await self._tiers.get(self._versions, self._digest(key))
+        text = await self._store.get(self._versions, self._digest(key))
         if text is None:
             return default
         try:
@@ -81,27 +100,29 @@ class Cache:
 
         Examples:
             ```python
-            weather = await ctx.cache.get_or_load(f"weather/{city}", lambda: fetch_weather(city), ttl_s=600)
+            inbox = await ctx.cache.get_or_load("inbox", lambda: fetch_inbox(ctx.user), ttl_s=60)
             ```
         """
         digest = self._digest(key)
         if digest in _enclosing_loads.get():
             raise InvalidRequest(f"the loader of cache key {key!r} would wait for itself; give each load its own key")
 
+        loader_name = f"cache loader {self._hash(self._loader_scope, key)}"
+
         async def load() -> str:
             token = _enclosing_loads.set(enclosing := {*_enclosing_loads.get(), digest})
             try:
-                return self._encode(key, await self._run_loader(f"cache loader {digest}", loader))
+                return self._encode(key, await self._run_loader(loader_name, loader))
             finally:
                 enclosing.clear()  # An asyncio task that the loader started keeps this context.
                 _enclosing_loads.reset(token)
 
-        text = await self._tiers.get_or_load(self._versions, digest, load, self._ttl_s(ttl_s))
+        text = await self._store.get_or_load(self._versions, digest, load, self._ttl_s(ttl_s))
         try:
             return ANY_TYPE.decode(self._admit(text))
         except ValueError:  # Another version of the app has stored it.
             text = await load()
-            await self._tiers.set(self._versions, digest, text, self._ttl_s(ttl_s))
+            await self._store.set(self._versions, digest, text, self._ttl_s(ttl_s))
             return ANY_TYPE.decode(self._admit(text))
 
     async def set(self, key: str, value: Any, ttl_s: float | None = None) -> None:
@@ -115,7 +136,7 @@ class Cache:
         Raises:
             CoordinatorError: The cluster did not confirm the invalidation, so the old value may still be served.
         """
-        await self._tiers.set(self._versions, self._digest(key), self._encode(key, value), self._ttl_s(ttl_s))
+        await self._store.set(self._versions, self._digest(key), self._encode(key, value), self._ttl_s(ttl_s))
 
     async def delete(self, key: str) -> None:
         """Invalidate a value, including one that is being loaded. See `set` for the delay and errors.
@@ -123,12 +144,23 @@ class Cache:
         Args:
             key: The key.
         """
-        await self._tiers.delete(self._versions, self._digest(key))
+        await self._store.delete(self._versions, self._digest(key))
+
+    @cached_property
+    def _store(self) -> TieredCache:
+        if self._is_shared or not self._user:
+            return self._tiers
+        return self._tiers.encrypted(self._user_key)
 
     def _digest(self, key: str) -> str:
         check_key(key, "cache key")
-        name = json.dumps([self._settings.cluster_name, self._scope, key])
-        prefix = key_prefix(self._settings, self._scope) if self._scope else ""
+        if self._is_shared:
+            return self._hash(_SHARED, key)
+        return self._hash(self._user or _NO_USER, key)
+
+    def _hash(self, scope: str | None, key: str) -> str:
+        name = json.dumps([self._settings.cluster_name, scope, key])
+        prefix = key_prefix(self._settings, scope) if scope else ""
         return prefix + hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
 
     def _encode(self, key: str, value: Any) -> str:
@@ -145,6 +177,11 @@ class Cache:
 
 class BlockingCache(BlockingView[Cache]):
     """The blocking form of `Cache`."""
+
+    @property
+    def shared(self) -> BlockingCache:
+        """See `Cache.shared`."""
+        return BlockingCache(self._target.shared, self._loop)
 
     @property
     def private(self) -> BlockingCache:

@@ -13,9 +13,9 @@ app = App()
 @app.task(serial=True)
 async def remember(ctx: Context, text: str) -> list[object]:
     """Return what the user had before."""
-    before = [await ctx.state.tail("history", 5), await ctx.cache.private.get("last")]
+    before = [await ctx.state.tail("history", 5), await ctx.cache.get("last")]
     await ctx.state.append("history", text)
-    await ctx.cache.private.set("last", text)
+    await ctx.cache.set("last", text)
     await ctx.schedule("daily", remember, {"text": text}, every_s=300 * 86_400)
     return before
 
@@ -72,7 +72,7 @@ async def look_up(ctx: Context, text: str) -> str:
     async def load() -> str:
         return text
 
-    return str(await ctx.cache.get_or_load("shared", load))
+    return str(await ctx.cache.shared.get_or_load("shared", load))
 
 
 app.pipeline("stages", echo, wait)

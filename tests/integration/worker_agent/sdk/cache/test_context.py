@@ -44,12 +44,12 @@ async def test_falsy_values_are_hits(value: Any) -> None:
 
 
 async def test_private_keys() -> None:
-    """A private key is invisible to other users and to the shared cache."""
+    """A private key is the user's key of `ctx.cache`, and needs a user."""
     async with AppTester(app) as tester:
         await tester.run(*call("set", "key", "secret", private=True), user="ann")
         assert await tester.run(*call("get", "key", private=True), user="ann") == "secret"
         assert await tester.run(*call("get", "key", private=True), user="bob") is None
-        assert await tester.run(*call("get", "key"), user="ann") is None
+        assert await tester.run(*call("get", "key"), user="ann") == "secret"
         with pytest.raises(InvalidRequest, match="needs a user"):
             await tester.run(*call("get", "key", private=True))
 
