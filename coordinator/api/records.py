@@ -918,7 +918,7 @@ class QuotaRule(Record, proto="quota_types.QuotaRule"):
     """Overrides the profile's limits in one scope."""
 
     scope: str = ""
-    """cluster, instance, reserve, user or task."""
+    """cluster, instance, reserve, user, no-user or task."""
     name: str = ""
     """One user or instance; empty for all of them."""
     limits: Mapping[str, float] = field(default_factory=dict)
@@ -946,7 +946,7 @@ class QuotaAccount(Record, proto="quota.QuotaAccount"):
     """The limits and usage of one subject."""
 
     scope: str = ""
-    """user, cluster, instance, or unreserved for an instance without its system reserve."""
+    """user, no-user, cluster, instance, or unreserved for an instance without its system reserve."""
     name: str = ""
     """The user or instance."""
     tier: str = ""
@@ -2282,7 +2282,8 @@ TaskState: TypeAlias = Literal[
 - `"failed"`: Final: it ran out of attempts or failed permanently. It is a dead letter, unless its budget
   was spent.
 - `"cancelled"`: Final: cancelled by a caller.
-- `"expired"`: Final: its deadline or time to live passed.
+- `"expired"`: Final: its deadline or time to live passed. It is a dead letter, unless its caller gave it a
+  deadline.
 - `"forwarded"`: Final for this stage: the item continues as `next_task_id`.
 - `"taken"`: Part of the turn of `taker_id`. It gets that task's outcome, or waits again if that task
   commits without it.
@@ -2550,6 +2551,8 @@ class TaskInfo(Record, proto="task.TaskInfo"):
     """The cause that `waiting_reason` names, if the task is paused or waits for a provider."""
     cluster_version: int = 0
     """The cluster version when it was accepted, whose rules it keeps; 0 if that was below 3."""
+    is_trimmed: bool = False
+    """Its arguments, steps and log lines were deleted early, because its shard needed space. It keeps its outcome."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -26,6 +26,26 @@ class TaskRow(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class SignalDigestsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     TASK_FIELD_NUMBER: _builtins.int
     ATTEMPT_ID_FIELD_NUMBER: _builtins.int
     LAST_WRITE_FIELD_NUMBER: _builtins.int
@@ -52,6 +72,10 @@ class TaskRow(_message.Message):
     TRAITS_FIELD_NUMBER: _builtins.int
     CRASH_GROUP_FIELD_NUMBER: _builtins.int
     UNADMITTED_FIELD_NUMBER: _builtins.int
+    KEEPS_KEY_FIELD_NUMBER: _builtins.int
+    REQUEST_DIGEST_FIELD_NUMBER: _builtins.int
+    SIGNAL_DIGESTS_FIELD_NUMBER: _builtins.int
+    OUTPUT_BYTES_FIELD_NUMBER: _builtins.int
     attempt_id: _builtins.int
     """The random id of the running attempt, which is the fence; 0 for none."""
     last_write: _builtins.int
@@ -90,6 +114,12 @@ class TaskRow(_message.Message):
     """While its end is being passed on to its relatives: the key of the last one that has been told."""
     cancels_children: _builtins.bool
     """It or an ancestor was cancelled, so its children are too."""
+    keeps_key: _builtins.bool
+    """When its shard needs space, it is trimmed instead of deleted, because an idempotency key depends on it."""
+    request_digest: _builtins.bytes
+    """A digest of the arguments and the message that its idempotency key belongs to. If it is empty, any match."""
+    output_bytes: _builtins.int
+    """The size of its output log on disk."""
     @_builtins.property
     def task(self) -> _task_pb2.Task:
         """The record. Its arguments are empty if they have a row of their own."""
@@ -117,6 +147,10 @@ class TaskRow(_message.Message):
     @_builtins.property
     def unadmitted(self) -> Global___Unadmitted:
         """Set for a dead letter that could not be admitted, until a redrive admits it."""
+
+    @_builtins.property
+    def signal_digests(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
+        """By id, digests of the values of callers' signals that are pending or in `signal_ids`."""
 
     def __init__(
         self,
@@ -147,10 +181,14 @@ class TaskRow(_message.Message):
         traits: _catalog_pb2.TaskTraits | None = ...,
         crash_group: Global___CrashGroup | None = ...,
         unadmitted: Global___Unadmitted | None = ...,
+        keeps_key: _builtins.bool = ...,
+        request_digest: _builtins.bytes = ...,
+        signal_digests: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+        output_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "crash_group", b"crash_group", "interruption", b"interruption", "task", b"task", "told_until", b"told_until", "traits", b"traits", "unadmitted", b"unadmitted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "attempt_id", b"attempt_id", "cancels_children", b"cancels_children", "counted_as", b"counted_as", "counted_bytes", b"counted_bytes", "crash_group", b"crash_group", "has_committed", b"has_committed", "has_relatives", b"has_relatives", "has_retractions", b"has_retractions", "holder_address", b"holder_address", "index", b"index", "interruption", b"interruption", "item_id", b"item_id", "last_write", b"last_write", "line", b"line", "lines", b"lines", "log_bytes", b"log_bytes", "log_bytes_saved", b"log_bytes_saved", "place", b"place", "signal_ids", b"signal_ids", "steps", b"steps", "task", b"task", "timer_unix_ms", b"timer_unix_ms", "told_until", b"told_until", "traits", b"traits", "unadmitted", b"unadmitted", "watchers", b"watchers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "attempt_id", b"attempt_id", "cancels_children", b"cancels_children", "counted_as", b"counted_as", "counted_bytes", b"counted_bytes", "crash_group", b"crash_group", "has_committed", b"has_committed", "has_relatives", b"has_relatives", "has_retractions", b"has_retractions", "holder_address", b"holder_address", "index", b"index", "interruption", b"interruption", "item_id", b"item_id", "keeps_key", b"keeps_key", "last_write", b"last_write", "line", b"line", "lines", b"lines", "log_bytes", b"log_bytes", "log_bytes_saved", b"log_bytes_saved", "output_bytes", b"output_bytes", "place", b"place", "request_digest", b"request_digest", "signal_digests", b"signal_digests", "signal_ids", b"signal_ids", "steps", b"steps", "task", b"task", "timer_unix_ms", b"timer_unix_ms", "told_until", b"told_until", "traits", b"traits", "unadmitted", b"unadmitted", "watchers", b"watchers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__told_until: _TypeAlias = _typing.Literal["told_until"]  # noqa: Y015
     _WhichOneofArgType__told_until: _TypeAlias = _typing.Literal["_told_until", b"_told_until"]  # noqa: Y015
@@ -287,8 +325,11 @@ class TaskTotals(_message.Message):
     COUNTS_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
     FULL_RESIDENTS_FIELD_NUMBER: _builtins.int
+    TRIMMED_BYTES_FIELD_NUMBER: _builtins.int
     bytes: _builtins.int
     """The sum of their TaskRow.counted_bytes."""
+    trimmed_bytes: _builtins.int
+    """The size of the trimmed tasks, which the other fields leave out."""
     @_builtins.property
     def counts(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """By "POOL PRIORITY KIND STAGE". Failing residents are counted too, as "POOL 0 failing NAME"."""
@@ -305,10 +346,11 @@ class TaskTotals(_message.Message):
         counts: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         bytes: _builtins.int = ...,
         full_residents: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        trimmed_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "counts", b"counts", "full_residents", b"full_residents"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "counts", b"counts", "full_residents", b"full_residents", "trimmed_bytes", b"trimmed_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

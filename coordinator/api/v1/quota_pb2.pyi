@@ -638,7 +638,7 @@ class QuotaAccount(_message.Message):
     LIMITS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     scope: _builtins.str
-    """user, cluster, instance, or unreserved for an instance without its system reserve."""
+    """user, no-user, cluster, instance, or unreserved for an instance without its system reserve."""
     name: _builtins.str
     """The user or instance."""
     tier: _builtins.str
@@ -970,7 +970,7 @@ class ResetQuotaBalanceRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     AMOUNTS_FIELD_NUMBER: _builtins.int
     scope: _builtins.str
-    """user, instance or cluster."""
+    """user, no-user, instance or cluster."""
     name: _builtins.str
     """The user or instance."""
     @_builtins.property

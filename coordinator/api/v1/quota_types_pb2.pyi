@@ -51,7 +51,7 @@ class QuotaRule(_message.Message):
     TIER_FIELD_NUMBER: _builtins.int
     PROFILE_FIELD_NUMBER: _builtins.int
     scope: _builtins.str
-    """cluster, instance, reserve, user or task."""
+    """cluster, instance, reserve, user, no-user or task."""
     name: _builtins.str
     """One user or instance; empty for all of them."""
     tier: _builtins.str

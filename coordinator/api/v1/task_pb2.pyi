@@ -43,7 +43,7 @@ class _TaskStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TaskState.V
     TASK_STATE_CANCELLED: _TaskState.ValueType  # 5
     """Final: cancelled by a caller."""
     TASK_STATE_EXPIRED: _TaskState.ValueType  # 6
-    """Final: its deadline or time to live passed."""
+    """Final: its deadline or time to live passed. It is a dead letter, unless its caller gave it a deadline."""
     TASK_STATE_FORWARDED: _TaskState.ValueType  # 7
     """Final for this stage: the item continues as `next_task_id`."""
     TASK_STATE_TAKEN: _TaskState.ValueType  # 8
@@ -65,7 +65,7 @@ TASK_STATE_FAILED: TaskState.ValueType  # 4
 TASK_STATE_CANCELLED: TaskState.ValueType  # 5
 """Final: cancelled by a caller."""
 TASK_STATE_EXPIRED: TaskState.ValueType  # 6
-"""Final: its deadline or time to live passed."""
+"""Final: its deadline or time to live passed. It is a dead letter, unless its caller gave it a deadline."""
 TASK_STATE_FORWARDED: TaskState.ValueType  # 7
 """Final for this stage: the item continues as `next_task_id`."""
 TASK_STATE_TAKEN: TaskState.ValueType  # 8
@@ -224,6 +224,8 @@ class TaskSubmission(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     REWIND_FIELD_NUMBER: _builtins.int
     IS_INTERACTIVE_FIELD_NUMBER: _builtins.int
+    HAS_PROXY_KEY_FIELD_NUMBER: _builtins.int
+    KEPT_KEY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The task or pipeline."""
     arguments: _builtins.str
@@ -241,7 +243,9 @@ class TaskSubmission(_message.Message):
     timeout_s: _builtins.float
     """Overrides how long it may run without finishing a step."""
     idempotency_key: _builtins.str
-    """Submissions with the same name, user and key are one task for as long as it is kept."""
+    """Submissions with the same name, user and key are one task, until tasks.result_ttl_s after its end. One with other
+    arguments or another message fails with IdempotencyKeyReused.
+    """
     attempts_max: _builtins.int
     """Overrides the number of runs that may fail without a finished step between them."""
     parent_id: _builtins.str
@@ -282,6 +286,8 @@ class TaskSubmission(_message.Message):
     """A person waits for it. It is stored only once it can start, and otherwise fails with TooBusy. The rest of its
     request waits with it, so send it alone, or with later messages of its thread.
     """
+    has_proxy_key: _builtins.bool
+    """A proxy has made up the idempotency key for its own repeats, so the key need not outlast the task's history."""
     @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """W3C trace context: traceparent, tracestate and baggage."""
@@ -301,6 +307,10 @@ class TaskSubmission(_message.Message):
     @_builtins.property
     def rewind(self) -> _thread_pb2.ThreadRewind:
         """Rewinds the thread in that write, before the message is stored. A duplicate does not rewind it again."""
+
+    @_builtins.property
+    def kept_key(self) -> Global___KeptKey:
+        """What the owner remembers of the idempotency key. The owner sets it, and ignores a caller's value."""
 
     def __init__(
         self,
@@ -335,16 +345,44 @@ class TaskSubmission(_message.Message):
         message: _thread_pb2.ThreadEvent | None = ...,
         rewind: _thread_pb2.ThreadRewind | None = ...,
         is_interactive: _builtins.bool = ...,
+        has_proxy_key: _builtins.bool = ...,
+        kept_key: Global___KeptKey | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "credential", b"credential", "generation", b"generation", "message", b"message", "pipeline", b"pipeline", "rewind", b"rewind"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "credential", b"credential", "generation", b"generation", "kept_key", b"kept_key", "message", b"message", "pipeline", b"pipeline", "rewind", b"rewind"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "after_nonce", b"after_nonce", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "fails_over_budget", b"fails_over_budget", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "is_check", b"is_check", "is_committed", b"is_committed", "is_counted", b"is_counted", "is_interactive", b"is_interactive", "message", b"message", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "remember_s", b"remember_s", "rewind", b"rewind", "schedule", b"schedule", "thread", b"thread", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "after_nonce", b"after_nonce", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "fails_over_budget", b"fails_over_budget", "generation", b"generation", "has_proxy_key", b"has_proxy_key", "id", b"id", "idempotency_key", b"idempotency_key", "is_check", b"is_check", "is_committed", b"is_committed", "is_counted", b"is_counted", "is_interactive", b"is_interactive", "kept_key", b"kept_key", "message", b"message", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "remember_s", b"remember_s", "rewind", b"rewind", "schedule", b"schedule", "thread", b"thread", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__generation) -> _WhichOneofReturnType__generation | None: ...
 
 Global___TaskSubmission: _TypeAlias = TaskSubmission  # noqa: Y015
+
+@_typing.final
+class KeptKey(_message.Message):
+    """An idempotency key that lasts for its whole time, even if its task's shard needs space."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IS_BOUND_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_DIGEST_FIELD_NUMBER: _builtins.int
+    is_bound: _builtins.bool
+    """Whether the key is a caller's own, and so belongs to its arguments."""
+    arguments_digest: _builtins.bytes
+    """If so: a digest of the canonical arguments, once they have been validated."""
+    def __init__(
+        self,
+        *,
+        is_bound: _builtins.bool = ...,
+        arguments_digest: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments_digest", b"arguments_digest", "is_bound", b"is_bound"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeptKey: _TypeAlias = KeptKey  # noqa: Y015
 
 @_typing.final
 class PipelinePosition(_message.Message):
@@ -832,6 +870,7 @@ class TaskInfo(_message.Message):
     WAITING_SUMMARY_FIELD_NUMBER: _builtins.int
     WAITING_CAUSE_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
+    IS_TRIMMED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Opaque and safe in URLs."""
     name: _builtins.str
@@ -908,6 +947,8 @@ class TaskInfo(_message.Message):
     """The cause that `waiting_reason` names, if the task is paused or waits for a provider."""
     cluster_version: _builtins.int
     """The cluster version when it was accepted, whose rules it keeps; 0 if that was below 3."""
+    is_trimmed: _builtins.bool
+    """Its arguments, steps and log lines were deleted early, because its shard needed space. It keeps its outcome."""
     @_builtins.property
     def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptInfo]:
         """The latest attempts, oldest first."""
@@ -989,10 +1030,11 @@ class TaskInfo(_message.Message):
         waiting_summary: _builtins.str = ...,
         waiting_cause: _builtins.str = ...,
         cluster_version: _builtins.int = ...,
+        is_trimmed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "cancel_requested", b"cancel_requested", "cluster_version", b"cluster_version", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "is_paused", b"is_paused", "last_signal_id", b"last_signal_id", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "questions", b"questions", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "tokens", b"tokens", "trace_context", b"trace_context", "user", b"user", "wait", b"wait", "waiting_cause", b"waiting_cause", "waiting_reason", b"waiting_reason", "waiting_summary", b"waiting_summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "cancel_requested", b"cancel_requested", "cluster_version", b"cluster_version", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "is_paused", b"is_paused", "is_trimmed", b"is_trimmed", "last_signal_id", b"last_signal_id", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "questions", b"questions", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "tokens", b"tokens", "trace_context", b"trace_context", "user", b"user", "wait", b"wait", "waiting_cause", b"waiting_cause", "waiting_reason", b"waiting_reason", "waiting_summary", b"waiting_summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1222,6 +1264,7 @@ class Task(_message.Message):
     WAITING_SUMMARY_FIELD_NUMBER: _builtins.int
     WAITING_CAUSE_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
+    IS_TRIMMED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Opaque and safe in URLs."""
     name: _builtins.str
@@ -1336,6 +1379,8 @@ class Task(_message.Message):
     """As in TaskInfo. Computed with `waiting_reason`."""
     cluster_version: _builtins.int
     """As in TaskInfo."""
+    is_trimmed: _builtins.bool
+    """See TaskInfo."""
     @_builtins.property
     def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskAttempt]:
         """The latest attempts, oldest first."""
@@ -1441,10 +1486,11 @@ class Task(_message.Message):
         waiting_summary: _builtins.str = ...,
         waiting_cause: _builtins.str = ...,
         cluster_version: _builtins.int = ...,
+        is_trimmed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "awaited_resident", b"awaited_resident", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "cluster_version", b"cluster_version", "cost_usd", b"cost_usd", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "fails_over_budget", b"fails_over_budget", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "is_listener", b"is_listener", "is_serial_in_thread", b"is_serial_in_thread", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "losses", b"losses", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pauses", b"pauses", "pending_app_version", b"pending_app_version", "pending_differences", b"pending_differences", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "questions", b"questions", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unpriced_calls", b"unpriced_calls", "user", b"user", "wait", b"wait", "waiting_cause", b"waiting_cause", "waiting_reason", b"waiting_reason", "waiting_summary", b"waiting_summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "awaited_resident", b"awaited_resident", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "cluster_version", b"cluster_version", "cost_usd", b"cost_usd", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "fails_over_budget", b"fails_over_budget", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "is_listener", b"is_listener", "is_serial_in_thread", b"is_serial_in_thread", "is_trimmed", b"is_trimmed", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "losses", b"losses", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pauses", b"pauses", "pending_app_version", b"pending_app_version", "pending_differences", b"pending_differences", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "questions", b"questions", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unpriced_calls", b"unpriced_calls", "user", b"user", "wait", b"wait", "waiting_cause", b"waiting_cause", "waiting_reason", b"waiting_reason", "waiting_summary", b"waiting_summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3282,7 +3328,7 @@ class ResolveDeadLettersRequest(_message.Message):
     is_routed: _builtins.bool
     """See TaskService."""
     expired: _builtins.bool
-    """With `all`: select the expired tasks instead of the dead letters. `ids` may always name either."""
+    """With `all`: select the expired tasks, whether or not they are dead letters. `ids` may always name either."""
     paused: _builtins.bool
     """With `all`: select the paused tasks instead, and try them again now. `ids` may always name them, except to drop."""
     keep_replies: _builtins.bool
