@@ -2452,6 +2452,8 @@ class StageInfo(Record, proto="task.StageInfo"):
     """The pipeline as of submission."""
     stage: int = 0
     """Index of the current stage."""
+    unset_fields: str = ""
+    """See PipelinePosition."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2553,6 +2555,9 @@ class TaskInfo(Record, proto="task.TaskInfo"):
     """The cluster version when it was accepted, whose rules it keeps; 0 if that was below 3."""
     is_trimmed: bool = False
     """Its arguments, steps and log lines were deleted early, because its shard needed space. It keeps its outcome."""
+    unset_fields: str = ""
+    """The fields of `result` that were never set in a pydantic model, as JSON or a reference: {"patch": {"email":
+    true}}. Empty if there are none."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

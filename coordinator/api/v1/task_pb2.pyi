@@ -395,6 +395,7 @@ class PipelinePosition(_message.Message):
     ATTEMPTS_MAX_FIELD_NUMBER: _builtins.int
     TIMEOUT_S_FIELD_NUMBER: _builtins.int
     INSTANCE_POOL_FIELD_NUMBER: _builtins.int
+    UNSET_FIELDS_FIELD_NUMBER: _builtins.int
     stage: _builtins.int
     """Index of the current stage."""
     attempts_max: _builtins.int
@@ -403,6 +404,8 @@ class PipelinePosition(_message.Message):
     """The caller's override for every stage; 0 for each stage's own value."""
     instance_pool: _builtins.str
     """The current stage's pool, once a stateless instance has held the stage. It limits what the next stage may be."""
+    unset_fields: _builtins.str
+    """The unset fields of the current stage's arguments, which are the previous stage's result. See TaskInfo."""
     @_builtins.property
     def definition(self) -> _catalog_pb2.PipelineDefinition:
         """The pipeline as of submission, so that a deployment does not change items in flight."""
@@ -415,10 +418,11 @@ class PipelinePosition(_message.Message):
         attempts_max: _builtins.int = ...,
         timeout_s: _builtins.float = ...,
         instance_pool: _builtins.str = ...,
+        unset_fields: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts_max", b"attempts_max", "definition", b"definition", "instance_pool", b"instance_pool", "stage", b"stage", "timeout_s", b"timeout_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts_max", b"attempts_max", "definition", b"definition", "instance_pool", b"instance_pool", "stage", b"stage", "timeout_s", b"timeout_s", "unset_fields", b"unset_fields"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -871,6 +875,7 @@ class TaskInfo(_message.Message):
     WAITING_CAUSE_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     IS_TRIMMED_FIELD_NUMBER: _builtins.int
+    UNSET_FIELDS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Opaque and safe in URLs."""
     name: _builtins.str
@@ -949,6 +954,10 @@ class TaskInfo(_message.Message):
     """The cluster version when it was accepted, whose rules it keeps; 0 if that was below 3."""
     is_trimmed: _builtins.bool
     """Its arguments, steps and log lines were deleted early, because its shard needed space. It keeps its outcome."""
+    unset_fields: _builtins.str
+    """The fields of `result` that were never set in a pydantic model, as JSON or a reference: {"patch": {"email": true}}.
+    Empty if there are none.
+    """
     @_builtins.property
     def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___AttemptInfo]:
         """The latest attempts, oldest first."""
@@ -1031,10 +1040,11 @@ class TaskInfo(_message.Message):
         waiting_cause: _builtins.str = ...,
         cluster_version: _builtins.int = ...,
         is_trimmed: _builtins.bool = ...,
+        unset_fields: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "cancel_requested", b"cancel_requested", "cluster_version", b"cluster_version", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "is_paused", b"is_paused", "is_trimmed", b"is_trimmed", "last_signal_id", b"last_signal_id", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "questions", b"questions", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "tokens", b"tokens", "trace_context", b"trace_context", "user", b"user", "wait", b"wait", "waiting_cause", b"waiting_cause", "waiting_reason", b"waiting_reason", "waiting_summary", b"waiting_summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "cancel_requested", b"cancel_requested", "cluster_version", b"cluster_version", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "is_paused", b"is_paused", "is_trimmed", b"is_trimmed", "last_signal_id", b"last_signal_id", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "questions", b"questions", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "tokens", b"tokens", "trace_context", b"trace_context", "unset_fields", b"unset_fields", "user", b"user", "wait", b"wait", "waiting_cause", b"waiting_cause", "waiting_reason", b"waiting_reason", "waiting_summary", b"waiting_summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1152,8 +1162,11 @@ class StageInfo(_message.Message):
 
     DEFINITION_FIELD_NUMBER: _builtins.int
     STAGE_FIELD_NUMBER: _builtins.int
+    UNSET_FIELDS_FIELD_NUMBER: _builtins.int
     stage: _builtins.int
     """Index of the current stage."""
+    unset_fields: _builtins.str
+    """See PipelinePosition."""
     @_builtins.property
     def definition(self) -> _catalog_pb2.PipelineDefinition:
         """The pipeline as of submission."""
@@ -1163,10 +1176,11 @@ class StageInfo(_message.Message):
         *,
         definition: _catalog_pb2.PipelineDefinition | None = ...,
         stage: _builtins.int = ...,
+        unset_fields: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition", "stage", b"stage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition", "stage", b"stage", "unset_fields", b"unset_fields"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1265,6 +1279,7 @@ class Task(_message.Message):
     WAITING_CAUSE_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     IS_TRIMMED_FIELD_NUMBER: _builtins.int
+    UNSET_FIELDS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Opaque and safe in URLs."""
     name: _builtins.str
@@ -1381,6 +1396,8 @@ class Task(_message.Message):
     """As in TaskInfo."""
     is_trimmed: _builtins.bool
     """See TaskInfo."""
+    unset_fields: _builtins.str
+    """See TaskInfo."""
     @_builtins.property
     def attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskAttempt]:
         """The latest attempts, oldest first."""
@@ -1487,10 +1504,11 @@ class Task(_message.Message):
         waiting_cause: _builtins.str = ...,
         cluster_version: _builtins.int = ...,
         is_trimmed: _builtins.bool = ...,
+        unset_fields: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "awaited_resident", b"awaited_resident", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "cluster_version", b"cluster_version", "cost_usd", b"cost_usd", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "fails_over_budget", b"fails_over_budget", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "is_listener", b"is_listener", "is_serial_in_thread", b"is_serial_in_thread", "is_trimmed", b"is_trimmed", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "losses", b"losses", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pauses", b"pauses", "pending_app_version", b"pending_app_version", "pending_differences", b"pending_differences", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "questions", b"questions", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unpriced_calls", b"unpriced_calls", "user", b"user", "wait", b"wait", "waiting_cause", b"waiting_cause", "waiting_reason", b"waiting_reason", "waiting_summary", b"waiting_summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "awaited_resident", b"awaited_resident", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "cluster_version", b"cluster_version", "cost_usd", b"cost_usd", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "fails_over_budget", b"fails_over_budget", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "is_listener", b"is_listener", "is_serial_in_thread", b"is_serial_in_thread", "is_trimmed", b"is_trimmed", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "losses", b"losses", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pauses", b"pauses", "pending_app_version", b"pending_app_version", "pending_differences", b"pending_differences", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "questions", b"questions", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unpriced_calls", b"unpriced_calls", "unset_fields", b"unset_fields", "user", b"user", "wait", b"wait", "waiting_cause", b"waiting_cause", "waiting_reason", b"waiting_reason", "waiting_summary", b"waiting_summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -359,6 +359,26 @@ class ExportUserResponse(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class UnsetFieldsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ITEMS_FIELD_NUMBER: _builtins.int
     LOG_KEY_FIELD_NUMBER: _builtins.int
     LOG_FIELD_NUMBER: _builtins.int
@@ -366,6 +386,7 @@ class ExportUserResponse(_message.Message):
     WORKSPACE_FIELD_NUMBER: _builtins.int
     RESIDENT_FIELD_NUMBER: _builtins.int
     THREAD_FIELD_NUMBER: _builtins.int
+    UNSET_FIELDS_FIELD_NUMBER: _builtins.int
     log_key: _builtins.str
     """The key of `log`."""
     resident: _builtins.str
@@ -390,6 +411,10 @@ class ExportUserResponse(_message.Message):
     def thread(self) -> _thread_pb2.ThreadPage:
         """A thread, with its next events."""
 
+    @_builtins.property
+    def unset_fields(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """By key, the unset fields of the values in `items` that have any. See TaskInfo.unset_fields."""
+
     def __init__(
         self,
         *,
@@ -400,10 +425,11 @@ class ExportUserResponse(_message.Message):
         workspace: _abc.Iterable[_builtins.str] | None = ...,
         resident: _builtins.str = ...,
         thread: _thread_pb2.ThreadPage | None = ...,
+        unset_fields: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["log", b"log", "thread", b"thread"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items", "log", b"log", "log_key", b"log_key", "resident", b"resident", "schedules", b"schedules", "thread", b"thread", "workspace", b"workspace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items", "log", b"log", "log_key", b"log_key", "resident", b"resident", "schedules", b"schedules", "thread", b"thread", "unset_fields", b"unset_fields", "workspace", b"workspace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
