@@ -8,9 +8,11 @@ import sys
 from types import TracebackType
 
 from coordinator.common.model.errors import TaskCancelled
+from worker_agent.common.model_errors import ModelError
 from worker_agent.common.protocol.requests import Invocation
 from worker_agent.errors import RetryAfter, user_facing
 from worker_agent.runtime.app_code import FRAMEWORK_PATHS
+from worker_agent.runtime.llm.outages import deciding_error
 from worker_agent.runtime.logs import FAILURE_LOGGER
 
 
@@ -20,8 +22,9 @@ def log_failure(error: BaseException, invocation: Invocation) -> None:
     Call it in the attempt's asyncio task. This removes the framework's frames from the exception's traceback.
     """
     task = asyncio.current_task()
-    is_cancelled = isinstance(error, TaskCancelled) or bool(task and task.cancelling())
-    is_deliberate = isinstance(error, RetryAfter) or bool(user_facing(error))
+    cause = deciding_error(error)
+    is_cancelled = isinstance(cause, TaskCancelled) or bool(task and task.cancelling())
+    is_deliberate = (isinstance(cause, RetryAfter) and not isinstance(cause, ModelError)) or bool(user_facing(cause))
     if is_cancelled or is_deliberate:
         return
     _drop_framework_frames(error)

@@ -31,7 +31,7 @@ from worker_agent.runtime.browser.pool import BrowserPool
 from worker_agent.runtime.cache.tiered import TieredCache
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.llm.metered_http.intercept import meter_clients
-from worker_agent.runtime.llm.outages import find_outage, is_transient
+from worker_agent.runtime.llm.outages import deciding_error, find_outage, is_transient
 from worker_agent.runtime.locations import locate_definition, locate_raise
 from worker_agent.runtime.logs import warn_in_task_log
 from worker_agent.runtime.metering import cutoffs
@@ -65,8 +65,6 @@ from worker_agent.sdk.context import Context
 from worker_agent.sdk.guard import Guard
 from worker_agent.sdk.handler import Handler
 from worker_agent.sdk.internals import Internals
-
-_DELIBERATE = (PermanentError, RetryAfter, QuotaTooSmall)
 
 
 def describe_error(error: BaseException) -> str:
@@ -256,7 +254,7 @@ class Runner:
                         on_start()
                         result = await invoke(handler.function, **arguments)
                 except Exception as error:
-                    if replay.order.is_replaying and not isinstance(error, _DELIBERATE) and not find_outage(error):
+                    if replay.order.is_replaying and not _is_deliberate(error):
                         replay.check()  # The earlier attempts got further, so the code may have changed.
                         await replay.order.catch_up(
                             f"raises {type(error).__name__}",
@@ -280,9 +278,11 @@ class Runner:
                             raise cause from None
                         replay.note_throttle(cause)
                 replay.check()
-                explain_replayed(error)
+                explain_replayed(deciding_error(error))
                 if refusal := _wrapped_refusal(error):
                     raise refusal from None
+                if isinstance(error, Exception):
+                    await replay.tries.restart_all()
                 await _settle_final_failure(replay, error)
                 raise
             replay.branches.raise_if_unwound()
@@ -352,6 +352,12 @@ async def _answer_refused(context: Context, handler: Handler, reply: str) -> str
     return encode(None if handler.returns_nothing else reply, "the guard's reply")
 
 
+def _is_deliberate(error: Exception) -> bool:
+    """Return whether an error says what the task should do. In a replay, any other suggests a change of the code."""
+    cause = deciding_error(error)
+    return isinstance(cause, PermanentError | RetryAfter | QuotaTooSmall) or find_outage(error) is not None
+
+
 async def _settle_final_failure(replay: Replay, error: BaseException) -> None:
     """Make an error that comes from an agent's run fail the task, unless the handler asks for a retry."""
     if not isinstance(error, Exception) or not has_final_cause(error):
@@ -365,6 +371,8 @@ async def _settle_final_failure(replay: Replay, error: BaseException) -> None:
 
 def _wrapped_refusal(error: BaseException) -> BaseException | None:
     """Return the meter's refusal that a model client has reported as a connection error. A retry would not help."""
+    if isinstance(error, BaseExceptionGroup):
+        return next(filter(None, map(_wrapped_refusal, error.exceptions)), None)
     seen: list[BaseException] = []
     while (cause := original_of(error).__cause__) and cause not in seen:
         if type(error).__name__ == "APIConnectionError" and isinstance(cause, QuotaTooSmall | CallRefused):

@@ -24,6 +24,7 @@ from coordinator.common.model.errors import InvalidRequest
 from worker_agent.common.protocol.requests import JournalEntry
 from worker_agent.errors import Refuse, StaleRead
 from worker_agent.runtime.invoke import invoke
+from worker_agent.runtime.llm.outages import deciding_error
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.internals import DROPS_REASONS
 from worker_agent.sdk.threads import thread_entry
@@ -137,8 +138,11 @@ class Guard:
         attachments = [from_proto(records.Attachment, each) for each in message.attachments]
         try:
             text = await invoke(function, ctx, message.text, attachments)
-        except Refuse as refusal:
-            return Verdict(refusal=refusal.reply)
+        except Exception as error:
+            cause = deciding_error(error)
+            if not isinstance(cause, Refuse):
+                raise
+            return Verdict(refusal=cause.reply)
         if not isinstance(text, str):
             raise InvalidRequest(
                 f"the guard of task {self._invocation.name!r} returned a {type(text).__name__}; "

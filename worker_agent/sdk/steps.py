@@ -3,26 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import math
 import random
 from collections.abc import Awaitable, Callable
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
-from coordinator.common.model.errors import Forbidden, InvalidRequest
+from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import check_key
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.fleet.tasks.waits import check_duration
-from worker_agent.common.model_errors import ModelRefusal
 from worker_agent.common.protocol.requests import Now
-from worker_agent.errors import OutcomeUnknown, PermanentError, StepTimeout
+from worker_agent.errors import OutcomeUnknown, StepTimeout
 from worker_agent.runtime.blocking import run_for
 from worker_agent.runtime.invoke import current_caller
-from worker_agent.runtime.llm.outages import classify
+from worker_agent.runtime.llm.outages import deciding_error, is_permanent, requested_delay_s
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.entries.failures import is_replayed, restore_failure, store_failure
 from worker_agent.runtime.replay.entries.identity import NOT_DECLARED
+from worker_agent.runtime.replay.operations.tries import FailedTries
 from worker_agent.runtime.replay.pending import Pending
 
 BACKOFF_S, BACKOFF_S_MAX = 1.0, 60.0
@@ -38,8 +37,9 @@ class Step:
             that variable, or `[]` for one that captures only a client. A replay compares them like arguments. For a
             method, they take the place of its object.
         retries: How often to call the function again after an exception or a timeout, with backoff from 1 s.
-            A `PermanentError` is not retried. Once a step inside it has finished, only the task's retry, which
-            replays that step, calls it again.
+            The count survives a crash, and starts again if the handler raises and the task is retried.
+            A `PermanentError` is not retried. Only the task's retry calls the function again once a step inside it
+            has finished, or after a `RetryAfter` of over a minute.
         timeout_s: The limit of each call, in place of the task's. After the last one the step raises `StepTimeout`.
             An async function is cancelled. A plain one cannot be stopped, so it runs on and its result is ignored.
         at_most_once: Record the start first. If the step is cut off, a replay raises `OutcomeUnknown` instead of
@@ -109,26 +109,38 @@ async def run_step(replay: Replay, step: Step, function: Callable[[], Awaitable[
     if step.at_most_once:
         replay.remember(started, "", "effect")
         await replay.writer.flush()
-    for tries in itertools.count(1):
+    tries = await replay.tries.load(scope.path) if step.retries else FailedTries()
+    if tries.last_failure and tries.failures > step.retries:
+        raise restore_failure(tries.last_failure) or OutcomeUnknown(f"step {step.name!r} has no retry left")
+    while True:
+        if tries.next_unix_ms:
+            await replay.waits.wait(Pending(work, tries.next_unix_ms))
         timeout = _timeout(step) if step.timeout_s else None
         try:
             return await (_run_limited(replay, step, function, timeout) if timeout else function())
         except Exception as error:
             replay.check()
-            if tries > step.retries or work.has_effects or (error is not timeout and _is_final(error)):
+            failures = tries.failures + 1
+            is_spent = failures > step.retries
+            if is_spent and step.retries:
+                await replay.tries.record(scope.path, FailedTries(failures, last_failure=store_failure(error)))
+            if is_spent or work.has_effects or (error is not timeout and not _may_retry_in_place(error)):
                 if error is timeout or step.at_most_once:
                     replay.remember(started if step.at_most_once else timed_out, store_failure(error))
                     await replay.writer.flush()
                 raise
+            usual_delay_s = backoff_s(failures, BACKOFF_S * random.uniform(1, 1.25), BACKOFF_S_MAX)
+            delay_s = max(usual_delay_s, requested_delay_s(error))
         replay.retract_step()
         scope.occurrences, scope.opaque_callers = {}, {}  # An inner step keeps its idempotency key.
-        delay_s = backoff_s(tries, BACKOFF_S * random.uniform(1, 1.25), BACKOFF_S_MAX)
-        await replay.waits.wait(Pending(work, await replay.request(Now()) + math.ceil(1000 * delay_s)))
+        tries = FailedTries(failures, next_unix_ms=await replay.request(Now()) + math.ceil(1000 * delay_s))
+        await replay.tries.record(scope.path, tries)
 
 
-def _is_final(error: Exception) -> bool:
-    is_permanent = isinstance(error, PermanentError | InvalidRequest | Forbidden)
-    return is_permanent or is_replayed(error) or isinstance(classify(error), ModelRefusal)
+def _may_retry_in_place(error: Exception) -> bool:
+    """Return whether a step's own retries apply to an error. A long delay is left to the task, which frees its slot."""
+    is_settled = is_permanent(error) or is_replayed(deciding_error(error))
+    return not is_settled and requested_delay_s(error) <= BACKOFF_S_MAX
 
 
 async def _run_limited(replay: Replay, step: Step, function: Callable[[], Awaitable[Any]], error: Exception) -> Any:

@@ -21,6 +21,7 @@ from pydantic_core import to_jsonable_python
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.runtime.variables import setting
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX
+from worker_agent.common.model_errors import ModelError
 from worker_agent.errors import Outage, OutcomeUnknown, StepTimeout
 from worker_agent.integrations.common import steps
 from worker_agent.integrations.common.approvals import ask_page, tool_step
@@ -287,7 +288,9 @@ def _is_outage(tool: FunctionTool, error: BaseException) -> bool:
 
     A provider's error does not if the tool has its own `failure_error_function`, which is the application's fallback.
     """
-    return bool(find_outage(error)) and (_has_default_error_text(tool) or isinstance(error, Outage))
+    outage = find_outage(error)
+    is_from_app = isinstance(error, Outage) or not isinstance(outage, ModelError)
+    return outage is not None and (is_from_app or _has_default_error_text(tool))
 
 
 def _has_default_error_text(tool: FunctionTool) -> bool:

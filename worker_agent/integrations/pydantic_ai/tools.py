@@ -13,6 +13,7 @@ from pydantic_ai.toolsets import FunctionToolset
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent.errors import UserFacingError
 from worker_agent.integrations.common.shell import make_shell
+from worker_agent.runtime.llm.outages import deciding_error
 from worker_agent.sdk.context import Context, current_context
 
 HandlerTool = Callable[Concatenate[Context, ...], Awaitable[Any]]
@@ -50,10 +51,13 @@ def _as_tool(function: HandlerTool) -> Callable[..., Awaitable[Any]]:
         ctx = current_context()
         try:
             result = await function(ctx, *arguments, **keywords)
-        except (UserFacingError, InvalidRequest) as error:
+        except Exception as error:
+            cause = deciding_error(error)
+            if not isinstance(cause, UserFacingError | InvalidRequest):
+                raise
             # Without a commit, the next tool's writes would rest on what this one has read.
             await ctx.commit()
-            raise ToolFailed(str(error)) from error
+            raise ToolFailed(str(cause)) from error
         await ctx.commit()
         return result
 

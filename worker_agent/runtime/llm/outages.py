@@ -1,7 +1,9 @@
-"""Decide whether the error that ends an attempt is an outage, or another failure of a model provider.
+"""Classify the error that ends an attempt or a step's try: permanent, an outage, a delay, or an ordinary failure.
 
-Only the error itself counts, with its causes and the members of a group. A provider's error that was merely being
-handled when another was raised does not.
+Everything that acts on the kind of an app's exception asks `deciding_error`, or a function that is built on it.
+
+Only the error itself counts, with its causes and the members of a group, such as that of `asyncio.TaskGroup`. A
+provider's error that was merely being handled when another was raised does not.
 
 An error is a provider's only if it carries a request that the meter takes for a model call. Who raised it does not
 matter, nor does its text: a tool's 503 is not an outage, and its 404 does not fail the task at once. Where a client
@@ -24,7 +26,7 @@ from worker_agent.common.model_errors import (
     status_error,
     transport_error,
 )
-from worker_agent.errors import Outage, PermanentError, RetryAfter, Throttled
+from worker_agent.errors import Outage, PermanentError, RetryAfter, Throttled, user_facing
 from worker_agent.runtime.llm.metered_http import requests_adapter
 from worker_agent.runtime.llm.recognition import billed_api, environment_secrets, keys_of, meterable
 from worker_agent.runtime.replay.entries.failures import is_replayed, original_of, restarts_step
@@ -33,7 +35,29 @@ TO_RESIDENT = "fleet_resident"
 """The httpx extension that marks a request to a resident program, which may speak a provider's protocol."""
 _TRANSPORT_CLASSES = {"APIConnectionError", "TransportError", "ConnectionError", "Timeout", "ChunkedEncodingError"}
 
+DELAY_S_MAX = 1e9
+"""The cap on a retry delay that an exception asks for. It exceeds any that the owner accepts, but cannot overflow."""
+_PERMANENT = (PermanentError, InvalidRequest, Forbidden)
+
 Meaning: TypeAlias = Outage | ModelError | None
+
+
+def deciding_error(error: BaseException) -> BaseException:
+    """Return the exception whose class decides what follows an error.
+
+    That is a provider's failure that the error stands for, or the weightiest member of a group, or else the error.
+    """
+    return _decide(error, seen=())
+
+
+def is_permanent(error: BaseException) -> bool:
+    """Return whether an error forbids another try."""
+    return isinstance(deciding_error(error), _PERMANENT)
+
+
+def requested_delay_s(error: BaseException) -> float:
+    """Return the delay that an error asks for, or 0."""
+    return _own_delay_s(deciding_error(error))
 
 
 def find_outage(error: BaseException) -> Outage | None:
@@ -55,8 +79,9 @@ def is_transient(error: BaseException) -> bool:
     meaning = classify(error)
     if meaning is not None:
         return not isinstance(meaning, ModelRefusal)
-    is_cluster_unavailable = isinstance(error, CoordinatorError) and may_retry(error)
-    return (isinstance(error, RetryAfter) or is_cluster_unavailable) and not is_replayed(error)
+    cause = deciding_error(error)
+    is_cluster_unavailable = isinstance(cause, CoordinatorError) and may_retry(cause)
+    return (isinstance(cause, RetryAfter) or is_cluster_unavailable) and not is_replayed(cause)
 
 
 def classify(error: BaseException | None, seen: tuple[BaseException, ...] = ()) -> Meaning:
@@ -73,10 +98,10 @@ def classify(error: BaseException | None, seen: tuple[BaseException, ...] = ()) 
 def _meaning(error: BaseException, seen: tuple[BaseException, ...]) -> Meaning:
     if isinstance(error, Outage | ModelError):
         return error
-    if isinstance(error, PermanentError | InvalidRequest | Forbidden | RetryAfter | Throttled):
+    if isinstance(error, (*_PERMANENT, RetryAfter, Throttled)):
         return None  # The handler has decided.
     if isinstance(error, BaseExceptionGroup):
-        return _of_group([classify(each, seen) for each in error.exceptions])
+        return classify(_deciding_member(error, seen), seen)
 
     # Wrappers such as LiteLLM's copy the status, and raise without `from`.
     is_wrapper = isinstance(_attribute(error, "status_code"), int)
@@ -93,17 +118,39 @@ def _meaning(error: BaseException, seen: tuple[BaseException, ...]) -> Meaning:
     return own or of_cause
 
 
-def _of_group(members: list[Meaning]) -> Meaning:
-    """Classify an exception group from the classifications of its members.
+def _decide(error: BaseException, seen: tuple[BaseException, ...]) -> BaseException:
+    meaning = classify(error, seen)
+    if meaning is None and isinstance(error, BaseExceptionGroup):
+        return _deciding_member(error, (*seen, error))
+    return meaning or error
 
-    The group is an outage if any member is one, and a refusal only if every member is one.
-    """
-    for kind in (StepOutage, Outage):
-        for member in members:
-            if isinstance(member, kind):
-                return member
-    is_refused = all(isinstance(member, ModelRefusal) for member in members)
-    return members[0] if is_refused else None
+
+def _deciding_member(group: BaseExceptionGroup[BaseException], seen: tuple[BaseException, ...]) -> BaseException:
+    """Return what decides for a group. Among members of the same kind, it is the first with the longest delay."""
+    members = [_decide(each, seen) for each in group.exceptions]
+    return max(members, key=lambda each: (_weight(each), _own_delay_s(each)))
+
+
+def _weight(member: BaseException) -> int:
+    """Rank a member of a group. The highest decides."""
+    if isinstance(member, ModelRefusal):  # The others may be the failures of its fallbacks, which can pass.
+        return 0
+    if user_facing(member):
+        return 5
+    if isinstance(member, _PERMANENT):  # A retry for another member would repeat this one's failed step.
+        return 4
+    if isinstance(member, RetryAfter):  # It uses up an attempt, and so limits how often its step runs.
+        return 3
+    if isinstance(member, Outage) and not is_replayed(member):
+        return 2
+    return 1
+
+
+def _own_delay_s(error: BaseException) -> float:
+    with suppress(Exception):  # A subclass or an assignment can bypass the constructor's check.
+        if isinstance(error, RetryAfter | Throttled | Outage) and error.delay_s > 0:
+            return float(min(error.delay_s, DELAY_S_MAX))
+    return 0
 
 
 def _is_model_call(request: Any) -> bool:

@@ -19,6 +19,7 @@ from worker_agent.common.protocol.commands import AnnounceMessage, HandlerResult
 from worker_agent.common.protocol.requests import Changes, Invocation
 from worker_agent.errors import NeedsResident, Released, Suspended, user_facing
 from worker_agent.handler.runner import Runner, describe_error
+from worker_agent.runtime.llm.outages import deciding_error
 from worker_agent.sdk.app import App
 from worker_agent.tasks.executor.attempt.lifecycle import ExecutorAttempt
 from worker_agent.tasks.executor.processes.process import RunningAttempt
@@ -136,6 +137,7 @@ class LocalProcess:
         if isinstance(error, Suspended):
             return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUSPENDED)
         self._errors[task_id] = error
-        code, message = user_facing(error) or ("", describe_error(error))
+        cause = deciding_error(error)
+        code, message = user_facing(cause) or ("", describe_error(cause))
         text = message[:ERROR_CHARS_MAX].encode(errors="replace").decode()
         return HandlerResult(task_pb2.ATTEMPT_OUTCOME_REJECTED, error=text, error_code=code)

@@ -57,10 +57,17 @@ def restore_failure(text: str, step_name: str = "") -> Exception | None:
     fields = json.loads(text)
     error = _restore(fields, _exception_classes())
     if error is not None:
-        vars(error)[_REPLAYED] = step_name
+        _mark_replayed(error, step_name)
         if fields.get("is_final"):
             mark_final(error)
     return error
+
+
+def _mark_replayed(error: BaseException, step_name: str) -> None:
+    vars(error)[_REPLAYED] = step_name
+    if isinstance(error, BaseExceptionGroup):
+        for member in error.exceptions:
+            _mark_replayed(member, step_name)
 
 
 def copy_failure(error: Exception) -> Exception:

@@ -16,7 +16,7 @@ from worker_agent.tasks.quotas.instance import InstanceFull
 
 PATIENCE_S = 3.0
 """How long a replay waits for the handler to repeat a recorded call before the task is paused."""
-_LATE_CHILD_ERRORS = ("WouldMissDeadline:", "TaskExpired:", "ExceptionGroup:")
+_LATE_CHILD_ERRORS = ("WouldMissDeadline:", "TaskExpired:")
 """The prefixes of handler errors that may be caused by a child task missing its deadline."""
 
 
