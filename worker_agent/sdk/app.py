@@ -61,7 +61,7 @@ class TaskOptions(TypedDict, total=False):
     """A function `(ctx, message, attachments)` that checks each message first. It returns the text that the handler and
     all models read, or raises `Refuse(reply)`. The task then runs only in a thread."""
     summarize: bool | Summarizer
-    """Whether its long threads are summarized in the background, with `llm.model`. Default: only with
+    """Whether its long threads are summarized in the background, by the turn's model. Default: only with
     `serial="thread"`. An async function `(ctx, summary, messages)` replaces the model call: it gets the summary so far
     and the messages after it, and returns the summary of both."""
 
@@ -542,11 +542,11 @@ class App:
     def _add_summary_task(self, turn: TaskDefinition, write: Summarizer | None) -> None:
         """Register the task that summarizes another's threads. It shares that one's pool, and so its instances."""
 
-        async def summarize(ctx: Context, thread: str, tokens_max: int) -> None:
+        async def summarize(ctx: Context, thread: str, tokens_max: int, model: str | None = None) -> None:
             """Summarize the older turns of a long thread."""
             from worker_agent.sdk.summaries import summarize_thread  # An app without threads does not load them.
 
-            await summarize_thread(ctx, thread, tokens_max=tokens_max, write=write)
+            await summarize_thread(ctx, thread, tokens_max=tokens_max, turn_model=model, write=write)
 
         definition = TaskDefinition(
             name=model.summary_task_name(turn.name),

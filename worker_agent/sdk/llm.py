@@ -17,6 +17,7 @@ from pydantic import BaseModel
 from coordinator.apps.threads.model import PHONE_THREAD
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.providers import OPENAI
+from coordinator.common.runtime.variables import setting
 from coordinator.fleet.tasks.differences import Difference
 from worker_agent.common.metrics import record
 from worker_agent.common.model_errors import ModelError
@@ -45,6 +46,7 @@ from worker_agent.runtime.llm.identity import identify_model_call
 from worker_agent.runtime.llm.messages import Message, Reply, trim_history
 from worker_agent.runtime.llm.proxy.server import BlockingProxy, Proxy
 from worker_agent.runtime.llm.silence import reply_for_silence
+from worker_agent.runtime.llm.turn_model import called_model
 from worker_agent.runtime.metering.call import ModelResponse
 from worker_agent.runtime.metering.meter import Meter
 from worker_agent.runtime.replay.calls import Replay
@@ -330,7 +332,8 @@ class Llm:
 
         account = accounts.get(name.provider)
         client = await chat_client(self._meter.resources)
-        return await client.ask(request, name=name, account=account, meter=self._meter, listener=listener)
+        with setting(called_model, model):
+            return await client.ask(request, name=name, account=account, meter=self._meter, listener=listener)
 
     async def _ask_for_user(self, ask: Callable[[], Awaitable[Reply]], messages: list[dict[str, Any]]) -> Reply:
         """Return the reply of `ask`, with a fixed text if it is empty. See `reply_for_silence`."""

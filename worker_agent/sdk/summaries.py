@@ -12,6 +12,7 @@ from typing import Any
 
 from coordinator.api.v1.thread_pb2 import Thread, ThreadPage
 from coordinator.apps.threads.spans import span_of_turns
+from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError
 from worker_agent.common.conversation.budget import HistoryLimits, count_to_summarize, shorten, text_tokens
 from worker_agent.common.conversation.history import Turn, latest_turn, turns_of
@@ -46,11 +47,13 @@ async def summarize_thread(
     thread_id: str,
     *,
     tokens_max: int,
+    turn_model: str | None,
     write: Callable[[Context, str, list[dict[str, Any]]], Awaitable[str]] | None,
 ) -> None:
     """Summarize the oldest finished turns of a thread, if its history is longer than `tokens_max`.
 
     Args:
+        turn_model: See `TurnModel.name`. None if the turn began before cluster version 3, and so has named none.
         write: The author's replacement for the model call.
     """
     thread = ctx.threads.get(thread_id)
@@ -83,7 +86,8 @@ async def summarize_thread(
         if write:
             summary = await write(ctx, summary, messages)
         else:
-            summary = await _ask_model(ctx, summary, _as_text(messages), tokens_max=usual_tokens)
+            options = _model_options(ctx._resources.settings.llm, turn_model)
+            summary = await _ask_model(ctx, summary, _as_text(messages), tokens_max=usual_tokens, options=options)
         if not isinstance(summary, str) or not summary.strip():
             raise PermanentError(f"the summary of thread {thread_id!r} is {summary!r:.100}; return some text")
         summary = shorten(summary, usual_tokens // 4)
@@ -120,7 +124,21 @@ def _as_text(messages: Sequence[dict[str, Any]]) -> str:
     return "\n\n".join(f"{each['role']}: {message_text(each)}" for each in messages)
 
 
-async def _ask_model(ctx: Context, summary: str, conversation: str, *, tokens_max: int) -> str:
+def _model_options(settings: LlmSettings, turn_model: str | None) -> dict[str, Any]:
+    """Return the arguments of `ctx.llm.chat` that choose the model. Raises PermanentError if there is none."""
+    if turn_model is None:
+        return {}
+    model = settings.summary_model or turn_model
+    if not model:
+        raise PermanentError(
+            "cannot summarize a long thread: its turn has not sent the conversation to a model that ctx.llm can call; "
+            "add that server to llm.endpoints, set llm.summary_model, or give the task its own `summarize`, or False"
+        )
+    # The turn may have ruled out `llm.fallback`. A summary can wait for its provider.
+    return {"model": model, "fallback": ()}
+
+
+async def _ask_model(ctx: Context, summary: str, conversation: str, *, tokens_max: int, options: dict[str, Any]) -> str:
     """Return the summary of an earlier summary and the conversation after it."""
     words = min(WORDS_MAX, tokens_max // _TOKENS_PER_SUMMARY_WORD)
     prompt = [
@@ -128,7 +146,7 @@ async def _ask_model(ctx: Context, summary: str, conversation: str, *, tokens_ma
         {"role": "user", "content": f"<notes>\n{summary}\n</notes>\n\n<messages>\n{conversation}\n</messages>"},
     ]
     try:
-        reply = await ctx.llm.chat(prompt)
+        reply = await ctx.llm.chat(prompt, **options)
     except ConfigError as error:
         raise PermanentError(f"cannot summarize a long thread: {error}; or give its task summarize=False") from None
     except ModelRefusal as refusal:
@@ -136,7 +154,7 @@ async def _ask_model(ctx: Context, summary: str, conversation: str, *, tokens_ma
             raise
         middle = len(conversation) // 2
         for half in (conversation[:middle], conversation[middle:]):
-            summary = await _ask_model(ctx, summary, half, tokens_max=tokens_max)
+            summary = await _ask_model(ctx, summary, half, tokens_max=tokens_max, options=options)
         return summary
     if reply.finish_reason != "stop":  # Half a summary would silently replace the whole of what it covers.
         raise PermanentError(f"the summary was cut off ({reply.finish_reason}); check llm.reply_tokens_max")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import base64
 import builtins
 import json
-import math
 from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from google.protobuf.json_format import MessageToDict
@@ -21,7 +21,7 @@ from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.common.model.invisible import reveal, reveal_in_json
 from coordinator.common.model.logs import check_count
 from coordinator.features.blobs.transfer import upload
-from worker_agent.common.conversation.history import ARGUMENTS_LEFT_OUT
+from worker_agent.common.conversation.history import ARGUMENTS_LEFT_OUT, Turn
 from worker_agent.common.protocol.requests import (
     Invocation,
     JournalEntry,
@@ -33,6 +33,9 @@ from worker_agent.common.protocol.requests import (
 from worker_agent.runtime.attachments import AnyAttachment, ChatMessages, name_part, workspace_path
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.history import ThreadHistory, ThreadReading, read_history, recorded_limits
+from worker_agent.runtime.llm.accounts import Accounts
+from worker_agent.runtime.llm.turn_model import TurnModel
+from worker_agent.runtime.metering.call import ModelRequest
 from worker_agent.runtime.metering.prompts import cut
 from worker_agent.runtime.metering.thread_ranges import ThreadParts
 from worker_agent.runtime.replay.calls import Replay
@@ -42,6 +45,7 @@ from worker_agent.runtime.replay.operations.recorded_waits import WaitEnd
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.values.payloads import ResultType
+from worker_agent.sdk.summary_request import NAMES_MODEL_VERSION_MIN, SummaryRequest
 
 if TYPE_CHECKING:
     from worker_agent.runtime.metering.meter import Meter
@@ -53,7 +57,6 @@ CALLS_CHARS_MAX = 800_000
 """The same for all arguments of one message, which must fit one event."""
 QUESTION_CHARS_MAX = 4_000
 """A task's open questions are part of its row."""
-SUMMARY_TOKENS_MIN = 500
 """A history is not summarized to fit a smaller limit, whatever a provider has refused."""
 TOOL_FAILED = "The tool call has failed."
 """Shown in place of an exception's text, which may hold a secret."""
@@ -320,8 +323,9 @@ class Thread:
         self._messages = ChatMessages(self._runtime, self._replay, self._meter.resources)
         self._last_prompt: dict[str, Any] | None = None
         """The last message in the user's role that `history` has returned."""
-        self._asked_tokens_max = math.inf
-        """The lowest limit for which this turn has asked for a summary."""
+        self._turns: Sequence[Turn] = ()
+        """The history that was last read."""
+        self._summary_request: SummaryRequest | None = None
 
     def key(self, name: str) -> str:
         """Return a state key or a blob name that belongs to this thread, and is deleted with it.
@@ -561,6 +565,7 @@ class Thread:
             own_turns=self._own_turns(),
             own_position=self._invocation.thread_position if self._is_own else 0,
         )
+        self._turns = history.turns
         if history.is_cut or history.tokens > history.limits.summary_tokens:
             self._ask_for_summary(history.limits.summary_tokens)
         parts = ThreadParts(self.id, history.turns, summary=history.summary, summary_position=history.last_summary)
@@ -572,10 +577,18 @@ class Thread:
 
         An app that uses no model thus never sends a thread to one.
         """
-        tokens_max = max(tokens_max, SUMMARY_TOKENS_MIN)
-        if self._is_own and tokens_max < self._asked_tokens_max:
-            self._asked_tokens_max = tokens_max
-            self._meter.event_for_next_call = long_history_entry(tokens_max=tokens_max)
+        if not self._is_own:
+            return
+        if self._summary_request is None:
+            accounts = Accounts(self._meter.resources.settings.llm)
+            names_model = self._invocation.cluster_version >= NAMES_MODEL_VERSION_MIN
+            self._summary_request = SummaryRequest(TurnModel(accounts) if names_model else None)
+            self._meter.event_before_call = partial(self._summary_event, self._summary_request)
+        self._summary_request.limit_to(tokens_max)
+
+    def _summary_event(self, request: SummaryRequest, call: ModelRequest) -> JournalEntry | None:
+        arguments = request.arguments_before(call, self._turns)
+        return long_history_entry(**arguments) if arguments else None
 
     async def _turn_files(self, *, takes_documents: bool) -> builtins.list[Any]:
         """See `Adapter.thread_files`."""

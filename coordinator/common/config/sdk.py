@@ -194,6 +194,8 @@ class LlmSettings:
     reasoning, and 4,096 for others."""
     history_tokens_max: Annotated[int, Range(1_000, 10_000_000)] = 32_000
     """A thread is summarized in the background when its history exceeds this, or half of the context window."""
+    summary_model: Annotated[str, NO_NUL] = ""
+    """The model that summarizes long threads. If empty, it is the model to which the thread's turn has sent them."""
     window_tokens: Annotated[int, Range(0, 100_000_000)] = 0
     """The context window of `model`; 0 looks it up by the model's name. Set it for a server of your own."""
     timeout_s: Annotated[float, Range(0.01, DAY_S)] = 540.0

@@ -22,6 +22,7 @@ from worker_agent.integrations.common.swaps import SwapCheck
 from worker_agent.integrations.common.transcript import ToolCallTracker
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
 from worker_agent.integrations.openai_agents.session import StateSession, results_of, with_files
+from worker_agent.integrations.openai_agents.tracing import is_upload_unasked
 from worker_agent.runtime.llm.silence import reply_for_silence
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.adapter import Adapter, message_entry
@@ -166,6 +167,8 @@ class StreamedRun:
             raise PermanentError("a replay cannot restore a sandbox; use shell_tool(), or Runner.run in one ctx.step")
         if config.input_queue:
             raise PermanentError("a replay would lose the messages of an input_queue; post them to a thread instead")
+        if is_upload_unasked(self._agent, config):
+            return replace(config, tracing_disabled=True)
         return config
 
     async def _open(self, current: RunnerCall, items: list[Json], *, stream: bool | None) -> Any:

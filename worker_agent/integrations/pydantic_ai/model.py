@@ -11,11 +11,13 @@ from typing import Any
 from coordinator.apps.threads.model import PHONE_THREAD
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.extras import requires_extra
+from coordinator.common.runtime.variables import setting
 from worker_agent.runtime.llm.accounts import ModelName
 from worker_agent.runtime.llm.chat.request import NO_THINKING, ChatRequest, Tool
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.library.catalog import Catalog
 from worker_agent.runtime.llm.outages import classify
+from worker_agent.runtime.llm.turn_model import called_model
 from worker_agent.sdk.context import current_context
 from worker_agent.sdk.internals import Internals
 
@@ -157,7 +159,7 @@ class _WithDefaults(WrapperModel):
         model_request_parameters: ModelRequestParameters,
     ) -> ModelResponse:
         settings = self._completed(model_settings, model_request_parameters)
-        with self._explaining():
+        with self._explaining(), setting(called_model, self._full_name):
             return await self.wrapped.request(messages, settings, model_request_parameters)
 
     @asynccontextmanager
@@ -171,7 +173,9 @@ class _WithDefaults(WrapperModel):
         settings = self._completed(model_settings, model_request_parameters)
         opening = self.wrapped.request_stream(messages, settings, model_request_parameters, run_context)
         with self._explaining():
-            async with opening as stream:
+            async with AsyncExitStack() as stack:
+                with setting(called_model, self._full_name):  # Not around the `yield`, where the app's code runs.
+                    stream = await stack.enter_async_context(opening)
                 yield stream
 
     @contextmanager

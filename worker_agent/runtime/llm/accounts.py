@@ -171,9 +171,20 @@ class Accounts:
             url += _API_PATHS.get(provider, "")
         return url
 
+    @property
+    def prefixes(self) -> list[str]:
+        """The prefixes of the providers and endpoints whose accounts are looked up here."""
+        return list(self._prefixes)
+
+    @property
+    def configured_names(self) -> list[str]:
+        """The names of the models that `[llm]` chooses."""
+        settings = self._settings
+        return [name for name in (settings.model, *settings.fallback, settings.summary_model) if name]
+
     def named_models(self) -> list[ModelName]:
-        """Return `llm.model` and its fallbacks."""
-        return [self.parse(model) for model in (self._settings.model, *self._settings.fallback)]
+        """Return the models that `[llm]` chooses."""
+        return [self.parse(model) for model in self.configured_names]
 
     def is_configured(self, provider: Provider) -> bool:
         """Return whether the operator has given a key or an address for a provider, or has chosen one of its models."""

@@ -29,7 +29,7 @@ def find_changed_models(llm: LlmSettings, command: CallChangedModels, environmen
     now = Accounts(llm, environment)
     before = Accounts(command.previous_llm, {**environment, **command.previous_variables})
     changed = []
-    for model in dict.fromkeys([llm.model, *llm.fallback]):
+    for model in dict.fromkeys(now.configured_names):
         name = now.parse(model)
         is_new = name not in before.named_models()
         # A fallback that never worked may have gone unnoticed.
@@ -67,7 +67,7 @@ async def _call(model: str, llm: LlmSettings, command: CallChangedModels) -> Mod
 
 def is_chosen(model: str, llm: LlmSettings, command: CallChangedModels) -> bool:
     """Return whether [llm] names a model or its address. OPENAI_BASE_URL may be only for the app's own client."""
-    is_named = command.is_model_named or model in llm.fallback or model != LlmSettings().model
+    is_named = command.is_model_named or model in (*llm.fallback, llm.summary_model) or model != LlmSettings().model
     return is_named or bool(llm.base_url)
 
 

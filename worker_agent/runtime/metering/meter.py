@@ -92,10 +92,10 @@ class Meter:
         self._attempt = asyncio.current_task()
         self._is_closed = False
         self._open: set[OpenCall] = set()
-        self.event_for_next_call: JournalEntry | None = None
-        """A thread event, such as a request for a summary, to append to the journal before the next model call.
+        self.event_before_call: Callable[[ModelRequest], JournalEntry | None] | None = None
+        """Returns a thread event, such as a request for a summary, to append to the journal before a model call.
 
-        It is never sent if no model is called. It must be idempotent.
+        The event must be idempotent.
         """
         self.sent_first: list[Future[Any]] = []
         """A future for each call that was sent without a reservation. It resolves once the call is charged."""
@@ -180,10 +180,10 @@ class Meter:
         if not is_sent:
             self.check(request)
         await self._prices.load()
-        if self.event_for_next_call and not self._is_closed:
-            append = Append([self.event_for_next_call], is_lazy=True)
-            self.event_for_next_call = None
-            await self._runtime.call(append)
+        if self.event_before_call and not self._is_closed:
+            event = self.event_before_call(request)
+            if event:
+                await self._runtime.call(Append([event], is_lazy=True))
         record, prefixes = self._prompts.describe(request)
         most = self._prices.price_most(request)
         reservation_id = await self._reserve(request, record, most=most, is_sent=is_sent)

@@ -283,6 +283,7 @@ async def test_a_summary_replaces_only_its_turns(framework: str, monkeypatch: py
         assert rest[::2][-len(kept) :] == kept
         assert not any(each.startswith("0:") for each in rest)
         assert chat.system_prompts == 1
+        assert len({each.model for each in chat.model.requests}) == 1  # The agent's, and not `llm.model`.
 
         await chat.say("edited", replaces="8:")
         assert [each[:2] for each in chat.texts[-3:]] == ["7:", "Fi", "ed"]

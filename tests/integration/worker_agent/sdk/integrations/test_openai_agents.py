@@ -26,6 +26,7 @@ from tests.support.servers.scripted_model import TOKENS, ScriptedModel, call, sc
 from tests.support.waiting import WAIT_S, eventually
 from worker_agent import BlockingContext, Context, PermanentError
 from worker_agent.integrations.openai_agents import StateSession, run, run_streamed
+from worker_agent.integrations.openai_agents import tracing as adapter_tracing
 
 
 @pytest.mark.parametrize("stream", [True, False])
@@ -234,6 +235,27 @@ async def test_a_replay_adds_nothing_to_the_trace(traces: Traces, job: str, stre
     await run_turn(turn)
     assert traces.spans == plain
     assert plain["response"] == 3
+
+
+@pytest.mark.parametrize(("tracing", "is_uploaded"), [(None, False), ({"api_key": "key"}, True)])
+async def test_a_run_on_another_server_is_uploaded_only_on_request(
+    traces: Traces, job: str, tracing: Any, is_uploaded: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The recorder stands in for the SDK's own processor, which sends spans to OpenAI."""
+    monkeypatch.setattr(adapter_tracing, "default_processor", lambda: traces)
+
+    async def turn(ctx: Context) -> None:
+        await run(ctx, agent, script(job, "done"), run_config=RunConfig(tracing=tracing))
+
+    await run_turn(turn)
+    assert bool(traces.spans) == is_uploaded
+
+
+@pytest.mark.parametrize("kind", [agents.OpenAIResponsesModel, agents.OpenAIChatCompletionsModel])
+async def test_a_run_at_openai_keeps_its_trace(traces: Traces, kind: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(adapter_tracing, "default_processor", lambda: traces)
+    async with AsyncOpenAI(base_url="https://api.openai.com/v1") as client:  # Nothing is sent.
+        assert not adapter_tracing.is_upload_unasked(Agent(name="a", model=kind("gpt-4o", client)), RunConfig())
 
 
 @pytest.mark.full
