@@ -24,12 +24,13 @@ from worker_agent.errors import NonDeterministic, Throttled
 from worker_agent.runtime.invoke import current_caller
 from worker_agent.runtime.replay.commits import Commits
 from worker_agent.runtime.replay.emitter import Emitter
-from worker_agent.runtime.replay.entries.failures import mark_restart, raise_copy
+from worker_agent.runtime.replay.entries.failures import mark_restart, raise_copy, restore_failure
 from worker_agent.runtime.replay.entries.files import StepFiles
 from worker_agent.runtime.replay.entries.identity import CallIdentity, without_paths
 from worker_agent.runtime.replay.entries.records import CallRecord, Logs
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
 from worker_agent.runtime.replay.journal import Journal
+from worker_agent.runtime.replay.kept_steps import KeptOutcome, KeptSteps, kept_steps
 from worker_agent.runtime.replay.matching import Inspector, Matcher, now_ms
 from worker_agent.runtime.replay.operations.added_inputs import AddedInputs
 from worker_agent.runtime.replay.operations.model_calls import ModelCalls, Outcome
@@ -137,6 +138,10 @@ class Steps:
         if identity.request and call.is_ordered:
             self._match_model_call(call, outer, identity)
             path = call.path
+        kept = kept_steps.get() if identity.function or identity.role == "time" else None
+        earlier = kept.find(path) if kept else None
+        if earlier:
+            return self._repeat_kept(result_type, call, earlier)
 
         async def run_and_record() -> Any:
             if self._order.is_replaying:
@@ -148,7 +153,10 @@ class Steps:
                 returned = await self._run(call, scope, function, may_change_files=may_change_files)
                 # The handler gets what a replay would decode, and not the object that the function has returned.
                 text, value = result_type.store(returned, f"the result of step {call.name!r}", VALUE_BYTES_MAX)
-                call.value = await self._requests.store(without_paths(text))
+                text = without_paths(text)
+                call.value = await self._requests.store(text)
+                if kept:
+                    kept.add_result(path, text)
                 if appends:
                     call.logs = appends(value)
                 if events:
@@ -167,10 +175,12 @@ class Steps:
                 await self._matcher.end(call, write=self._writer.flush)
             return value
 
-        decode = partial(self._decode, result_type)
+        decode = partial(self._decode, result_type, kept=kept)
         try:
             value = await self._matcher.replay_or_run(call, run=run_and_record, decode=decode)
         except Exception as error:
+            if kept:
+                kept.add_failure(path, error)
             if identity.function and call.kind == "failure":
                 raise_copy(error)
             raise
@@ -210,7 +220,17 @@ class Steps:
                 )
             )
 
-    def _decode(self, result_type: ResultType, record: CallRecord, text: str) -> Any:
+    def _repeat_kept(self, result_type: ResultType, call: CallRecord, outcome: KeptOutcome) -> Any:
+        """Return or raise what a step has ended with in an earlier run of a graph's node."""
+        if not outcome.is_failure:
+            return self._decode(result_type, call, outcome.text)
+        failure = restore_failure(outcome.text, call.name)
+        assert failure is not None  # It is no cancellation.
+        raise failure
+
+    def _decode(self, result_type: ResultType, record: CallRecord, text: str, *, kept: KeptSteps | None = None) -> Any:
+        if kept:
+            kept.add_result(record.path, text)
         try:
             return result_type.decode(self._admit(self._files.with_path(text)))
         except ValueError as error:

@@ -22,7 +22,8 @@ from langchain_core.tools import tool
 from langgraph.config import get_store, get_stream_writer
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
-from worker_agent import App, RetryAfter
+from langgraph.types import interrupt
+from worker_agent import App, RetryAfter, current_context
 from worker_agent.integrations.langgraph import durable
 
 app = App()
@@ -75,6 +76,18 @@ async def hangs(url: str, prompt: str) -> None:
 
     await durable(chain(think=think).compile()).ainvoke({"messages": []})
 
+def reserve(path):
+    with open(path, "a") as starts:
+        return starts.write("x")
+
+async def book(state):
+    await current_context().step("reserve", reserve, state["messages"][0].content)
+    return {"messages": [AIMessage(str(interrupt("Pay?")))]}
+
+@app.task
+async def asks(path: str) -> str:
+    return (await durable(chain(book=book).compile()).ainvoke({"messages": [path]}))["messages"][-1].content
+
 @app.task(attempts_max=2)
 async def fails() -> None:
     async for _ in durable(chain(broken=broken).compile()).astream({"messages": []}, stream_mode="custom"):
@@ -111,6 +124,19 @@ def test_a_node_that_asks_for_retries_uses_up_the_attempts(cluster: LocalCluster
     with pytest.raises(TaskFailed, match="RetryAfter: 2000000"):
         (task := cluster.client().tasks.submit("fails", user="bob")).result(WAIT_S)
     assert len(task.get().attempts) == 2
+
+
+def test_a_step_before_a_question_runs_once_through_a_restart(cluster: LocalCluster, tmp_path: Path) -> None:
+    task = cluster.client().tasks.submit("asks", {"path": f"{tmp_path}/seat"}, user="dee")
+    signal = next(iter(task.stream()))["signal"]
+    wait_until(lambda: task.get().state == "waiting", "it asks")
+    worker = cluster.process("w1")
+    worker.request_stop()
+    assert worker.wait()
+    cluster.start(["w1"])
+    task.signal(signal, True)
+    assert task.result(WAIT_S) == "True"
+    assert (tmp_path / "seat").read_text() == "x"
 
 
 def test_sigterm_finishes_the_nodes_in_flight_and_starts_no_other(cluster: LocalCluster, tmp_path: Path) -> None:
