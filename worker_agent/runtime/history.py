@@ -15,6 +15,7 @@ from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadPage
 from coordinator.apps.threads.model import PAGE_EVENTS_MAX, View, checked_text
 from worker_agent.common.conversation.budget import HistoryLimits, first_kept, shorten, text_tokens
 from worker_agent.common.conversation.history import (
+    CLEARED,
     LEFT_OUT,
     SUMMARY_OPENING,
     VIEW_VERSION,
@@ -203,7 +204,7 @@ async def read_history(
     await reading.begin(["history", list(own_turns)])
     snapshot = reading.snapshot
     summary = ""
-    if reading.summary.position:
+    if reading.summary.position and reading.summary.text != CLEARED:
         summary = SUMMARY_OPENING + shorten(reading.summary.text, limits.summary_tokens // 4)
 
     history = ThreadHistory(

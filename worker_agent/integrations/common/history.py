@@ -32,6 +32,7 @@ from weakref import WeakKeyDictionary
 from coordinator.common.model.logs import POSITION_MAX
 from worker_agent.common.conversation.tool_results import OUTCOME_UNKNOWN as OUTCOME_UNKNOWN
 from worker_agent.errors import PermanentError
+from worker_agent.integrations.common.clearing import forget_earlier_turns
 from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.runtime.llm.dialect import Dialect
 from worker_agent.runtime.llm.fitting import ConversationSource
@@ -39,6 +40,8 @@ from worker_agent.runtime.replay.scopes import step_hint
 from worker_agent.sdk.adapter import Adapter, Appends, Events
 from worker_agent.sdk.context import Context
 
+MAIN_KEY = "history"
+"""The default key. In a thread, its conversation is the thread's own."""
 PIECE_CHARS_MAX = 256 << 10
 """The most characters of JSON in one log entry. A larger entry is split into pieces of this size.
 
@@ -245,6 +248,8 @@ class MessageLog:
         """Delete all messages. Their space is freed when the task commits."""
         entry = {"clear": 1, "since": self.adapter.turn_position + 1} if self.is_in_thread else {"clear": 1}
         await self.write("clear conversation", None, lambda: entry)
+        if self.key == self.adapter.history_key(MAIN_KEY):
+            await forget_earlier_turns(self.adapter)
         if self._is_kept:
             state = self.adapter.ctx.state
             end = (await state.page(self.key, POSITION_MAX)).end
