@@ -27,6 +27,7 @@ from worker_agent.integrations.common import steps
 from worker_agent.integrations.common.approvals import ask_page, tool_step
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Json
 from worker_agent.integrations.common.shell import make_shell
+from worker_agent.integrations.common.tool_workspace import tool_workspace
 from worker_agent.integrations.common.transcript import FAILED
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
 from worker_agent.runtime.llm.outages import find_outage
@@ -161,7 +162,7 @@ class _Invocation:
         is_ordered = any(hasattr(each, _REPEATABLE) for each in getattr(self._context.agent, "tools", ()))
         async with (
             self._current.running_in_order() if is_ordered else nullcontext(),
-            ctx.workspace() if opens_workspace else nullcontext(),
+            tool_workspace(ctx) if opens_workspace else nullcontext(),
             steps.tool_call(ctx),
         ):
             # An agent's own calls are steps, and it may stop for an approval.
