@@ -10,7 +10,7 @@ from worker_agent.runtime.llm.hidden_costs import may_reason, uses_providers_too
 from worker_agent.runtime.llm.messages import split_files
 from worker_agent.runtime.metering.call import CallRefused, ModelRequest
 from worker_agent.runtime.metering.counts import COUNT_MAX
-from worker_agent.runtime.metering.files import estimate_files
+from worker_agent.runtime.metering.files import DOCUMENT, estimate_files
 
 OPERATIONS = {
     "chat/completions": "chat",
@@ -102,6 +102,7 @@ def describe(api: str, url: str, body: Mapping[str, Any], reply_tokens: int, upl
         output_tokens_reserved=replies * reserved,
         units=units,
         needs_final_count=has_hidden_costs and not uses_providers_tools(body),
+        has_document=files.generous >= DOCUMENT.generous,
     )
 
 

@@ -43,6 +43,8 @@ class ModelRequest:
     This is true if the usage cannot be estimated, as with files or hidden reasoning, and the provider runs no tools
     that would go on acting.
     """
+    has_document: bool = False
+    """Whether the prompt has a file such as a PDF, of which `input_tokens` counts only one page."""
     quota_wait_s: float = 0
     """How long to wait in place for a reservation, before the task is throttled."""
     priced_as: str = ""

@@ -189,7 +189,8 @@ class Meter:
         reservation_id = await self._reserve(request, record, most=most, is_sent=is_sent)
 
         reporting = asyncio.create_task(self._report(reservation_id, request, observe))
-        is_read_to_end = request.needs_final_count and bool(most.cost_usd)
+        # A model without a price is often the app's own, which a stop should free, unless the estimate is far too low.
+        is_read_to_end = request.needs_final_count and (bool(most.cost_usd) or request.has_document)
         call = OpenCall(asyncio.current_task(), asyncio.timeout(None), is_read_to_end=is_read_to_end)
         self._open.add(call)
         failure: BaseException | None = None

@@ -16,6 +16,7 @@ from coordinator.api.v1.task_pb2 import JournalEntry
 
 TEXT_CHARS_MAX = 1 << 20
 """The limit on a draft's characters of text and reasoning. Further output is left out of the transcript."""
+CUT_NOTE = "\n\n[The rest of this message is left out, because it is too long.]"
 
 
 class _Reasoning(msgspec.Struct, forbid_unknown_fields=True):
@@ -55,7 +56,7 @@ class Draft:
             if entry.kind != "output":
                 self._retract(set(json.loads(entry.value)))
             # Most other values are not worth decoding.
-            elif entry.value.startswith(('"', '{"reasoning":')) and self._chars < TEXT_CHARS_MAX:
+            elif entry.value.startswith(('"', '{"reasoning":')) and self._chars <= TEXT_CHARS_MAX:
                 self._add_value(entry)
 
     def _retract(self, indexes: set[int]) -> None:
@@ -74,8 +75,9 @@ class Draft:
         text = value if isinstance(value, str) else ""
         reasoning = "" if isinstance(value, str) else value.reasoning
         room = TEXT_CHARS_MAX - self._chars
-        self.pieces.append(Piece(self.end, text[:room], reasoning[:room]))
         self._chars += len(text) + len(reasoning)
+        note = CUT_NOTE if self._chars > TEXT_CHARS_MAX else ""
+        self.pieces.append(Piece(self.end, text[:room] + note, reasoning[:room]))
 
     def text(self, first: int = 0) -> str:
         """Return the text of the pieces from the `first` on."""

@@ -95,6 +95,7 @@ async def scene(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
         ("openai:gpt-5.6", "Why?"),
         ("openai-chat:gpt-5.6", "Why?"),
         ("openai:gpt-4o", PDF),
+        ("openai:unpriced", PDF),
         ("anthropic:claude-sonnet-4-6", PDF),
         ("google:gemini-3.8-flash", "Why?"),
         ("bedrock:us.anthropic.claude-sonnet-4-6", "Why?"),
