@@ -246,6 +246,7 @@ class TaskParts:
             health=health,
             sign_in=context.config.sign_in,
             unserved=self.unserved,
+            cluster_version=context.cluster_version,
         )
         bound = await self._gateway.start(endpoint.bind, context.share.gateway_descriptors if context.share else ())
         stack.push_async_callback(self._gateway.close)

@@ -65,6 +65,7 @@ from worker_agent.tasks.executor.residents import Residents
 from worker_agent.tasks.executor.waiting import FREE_ENTRIES
 from worker_agent.tasks.owner.store.journal import read_arguments
 from worker_agent.tasks.owner.store.tenant import Tenant
+from worker_agent.tasks.rpc.arguments.digests import digest_value
 from worker_agent.testing.cluster import FOREVER_S, RESIDENT_MEMORY_MB, SLOTS, MemoryCluster
 from worker_agent.testing.process.local import LocalProcess
 from worker_agent.testing.process.transport import Transport
@@ -316,12 +317,13 @@ class AppTester:
 
         Raises:
             Forbidden: The task waits for the signal, but not from this sender.
+            IdempotencyKeyReused: An earlier signal has the same name and key, and another value.
             TaskNotFound: The id is unknown.
             TaskFinished: The task has finished.
         """
         cluster, signal = self._cluster, new_signal(name, value, idempotency_key)
         set_sender(signal, sender)
-        cluster.driver.apply(cluster.owner.signal, *self._find(task_id), signal)
+        cluster.driver.apply(cluster.owner.signal, *self._find(task_id), signal, digest_value(signal.value))
         await cluster.settle()
 
     def send(

@@ -6,6 +6,7 @@
     │   ├── InvalidRequest        the request is malformed
     │   │   ├── UnknownTask       no application defines the task name
     │   │   ├── InvalidArguments  the arguments do not match the handler
+    │   │   ├── IdempotencyKeyReused  the key belongs to a request with other arguments
     │   │   ├── InvalidSchedule   a schedule's name or time is invalid
     │   │   ├── TooManySchedules  the user's schedules are too many or too frequent
     │   │   ├── QuotaTooSmall     the amount exceeds what a quota can ever allow
@@ -135,6 +136,10 @@ class UnknownTask(InvalidRequest):
 
 class InvalidArguments(InvalidRequest):
     """A task's arguments are not JSON or do not match the handler's signature."""
+
+
+class IdempotencyKeyReused(InvalidRequest):
+    """An earlier request has the same idempotency key or message id, and other arguments."""
 
 
 class PayloadTooLarge(InvalidRequest):

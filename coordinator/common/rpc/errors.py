@@ -34,6 +34,7 @@ _BY_NAME: dict[str, type[CoordinatorError]] = {
         errors.InvalidRequest,
         errors.UnknownTask,
         errors.InvalidArguments,
+        errors.IdempotencyKeyReused,
         errors.PayloadTooLarge,
         errors.TaskNotFound,
         errors.InvalidSchedule,

@@ -59,7 +59,10 @@ class TaskOptions(TypedDict, total=False):
     attempts_max: int
     """The number of runs that may fail without a finished step between them."""
     idempotency_key: str
-    """Submissions with the same name, user and key are one task, for as long as its record is kept."""
+    """Submissions with the same name, user and key are one task, until `tasks.result_ttl_s` (a day) after its end.
+
+    One with other arguments fails with IdempotencyKeyReused.
+    """
     on_busy: str
     """For a serial task: "queue" behind the user's running task of the same name, or "interrupt" it."""
 
@@ -215,7 +218,8 @@ class AsyncTaskHandle[Returned = Any]:
         Args:
             name: The name that the handler waits for.
             value: What its `wait_for` returns.
-            idempotency_key: The task takes only one signal with the same name and key.
+            idempotency_key: The task takes only one signal with the same name and key. Another value fails with
+                IdempotencyKeyReused.
 
         Raises:
             InvalidRequest: The name is invalid, or the value has no JSON form or exceeds 64 KiB.

@@ -60,6 +60,8 @@ INTERRUPTIONS_MAX = 5
 """How often newer messages may interrupt a task. After that, it runs to its end and they wait."""
 WEBHOOK_KEY_PREFIX = f"{SYSTEM_PREFIX}webhook/"
 """Starts the idempotency key of a webhook's event. No other caller may use it."""
+KEPT_KEYS_VERSION = 3
+"""The cluster version from which an idempotency key lasts for its whole time, and belongs to its arguments."""
 ON_BUSY = {"queue": catalog_pb2.ON_BUSY_QUEUE, "interrupt": catalog_pb2.ON_BUSY_INTERRUPT}
 
 FINAL_STATES = frozenset(
@@ -199,7 +201,7 @@ def tenant_of(submission: task_pb2.TaskSubmission) -> str:
 def new_task_id(submission: task_pb2.TaskSubmission, secret: bytes, generation: int = 0) -> str:
     """Derive a task's id from its idempotency key or nonce. Nobody can compute it without the cluster's `secret`.
 
-    The idempotency key has no record of its own, so it cannot outlive its task.
+    The idempotency key has no record of its own, so its task's row is kept for as long as the key must last.
 
     Args:
         generation: The user's generation, which changes when the user is erased. A key that is used again after that

@@ -159,7 +159,7 @@ def test_no_caller_can_take_the_key_of_an_event(call: Gateway, client: ClusterCl
         call(token, f"{NOTE}&user=joe", 400, Idempotency_Key=reserved)
     with pytest.raises(InvalidRequest, match="reserved"):
         client.tasks.submit("note", user="joe", idempotency_key=reserved.decode())
-    for token, text in ((joe, "user"), (joe, "repeated"), (service, "service"), (service, "repeated")):
+    for token, text in 2 * ((joe, "user"), (service, "service")):
         call(token, f"{NOTE}&user=joe", body={"text": text}, Idempotency_Key="k")
     for _ in range(2):
         call.deliver("joe", "order-1")

@@ -101,7 +101,7 @@ class ChatRoutes:
                     f"token {token.name!r} has no user; use one from `clusterctl tokens create NAME --user USER` "
                     "or from POST /v1/tokens"
                 )
-        turn = await _start_turn(request, router, scope=token.scope, user=user)
+        turn = await _start_turn(request, router, self._tasks, scope=token.scope, user=user)
         usage = usage_of(request)
         usage.return_room()
         # The Python client also obeys X-Should-Retry when a body is cut off.
@@ -318,7 +318,9 @@ class _Reply:
         return _event({**head, "choices": choices, **fields})
 
 
-async def _start_turn(request: web.Request, router: TaskRouter, *, scope: Scope, user: str) -> _StartedTurn:
+async def _start_turn(
+    request: web.Request, router: TaskRouter, tasks: TaskRoutes, *, scope: Scope, user: str
+) -> _StartedTurn:
     """Read a request, and submit its turn or answer the question of an earlier one."""
     body = await read_limited(request, BODY_BYTES_MAX)
     is_large = len(body) > PARSED_HERE_BYTES
@@ -328,10 +330,11 @@ async def _start_turn(request: web.Request, router: TaskRouter, *, scope: Scope,
     thread = None if definition.traits.ignores_thread_header else request.headers.get("X-Thread-Id")
     make = partial(make_turn, chat, definition, has_thread=thread is not None)
     turn = await asyncio.to_thread(make) if is_large else make()
-    key = turn_key(request.headers, turn.digest)
+    key = turn_key(request.headers, turn.digest, is_compared=tasks.keeps_keys)
     submission = task_pb2.TaskSubmission(
         name=chat.model, user=user, is_interactive=True, trace_context=trace_context(request)
     )
+    submission.has_proxy_key = tasks.has_proxy_key(request)
     if thread is not None:
         check_thread_id(thread)
     repeat = find_repeat(request)

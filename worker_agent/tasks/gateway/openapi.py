@@ -58,7 +58,10 @@ def openapi_document(catalog: Catalog, scope: Scope, webhook_paths: Sequence[str
     schemas |= schedules.json_schema(ref_template=_SCHEMAS + "{model}")["$defs"]
     chat = TypeAdapter(tuple[ChatRequest, replies.ChatCompletion, replies.ModelList, replies.ChatError])
     schemas |= chat.json_schema(ref_template=_SCHEMAS + "{model}")["$defs"]
-    options = [*_query(schema.SubmitQuery), _header("Idempotency-Key", "Repeated submissions return the same task.")]
+    options = [
+        *_query(schema.SubmitQuery),
+        _header("Idempotency-Key", "A repeat returns the same task. Other arguments are refused."),
+    ]
     paths = {}
     for name in filter(scope.lists, submittable_names(catalog)):
         pipeline = catalog.pipelines.get(name)
@@ -102,7 +105,11 @@ def _common_paths() -> Json:
     signal = _operation(
         "signal_task",
         "Send a value to the task's `ctx.wait_for(name)`.",
-        [task_id, _in_path("name"), _header("Idempotency-Key", "The task takes one signal with each key.")],
+        [
+            task_id,
+            _in_path("name"),
+            _header("Idempotency-Key", "The task takes one signal with each key. Another value is refused."),
+        ],
         _response(schema.SignalAccepted),
     )
     return {
@@ -121,7 +128,7 @@ def _common_paths() -> Json:
 
 def _chat_paths() -> Json:
     name = _in_path("name")
-    key = _header("Idempotency-Key", "Repeated requests with the same key and body are one turn.")
+    key = _header("Idempotency-Key", "Repeats are one turn. Another conversation with the same key is refused.")
     thread = _header("X-Thread-Id", "Post only the last message, to this thread of the user.")
     chunks = {"type": "object", "description": "An event whose data is a chat.completion.chunk, an error or [DONE]."}
     reply = _response(replies.ChatCompletion)

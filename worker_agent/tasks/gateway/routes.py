@@ -21,6 +21,7 @@ from pydantic import ValidationError
 
 from coordinator.api.v1 import task_pb2
 from coordinator.common.model.clock import check_period
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.errors import (
     CoordinatorError,
     Forbidden,
@@ -37,8 +38,9 @@ from coordinator.features.auth.tokens.model import Token, check_may_sign
 from coordinator.features.auth.tokens.user_tokens import mint_user_token
 from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.blobs.reference import parse_reference
+from coordinator.fleet.tasks.edge.model import PROXY_KEY_PREFIX
 from coordinator.fleet.tasks.history import LogLine, Step
-from coordinator.fleet.tasks.model import parse_on_busy, parse_priority
+from coordinator.fleet.tasks.model import KEPT_KEYS_VERSION, parse_on_busy, parse_priority
 from coordinator.fleet.tasks.router import TaskRouter
 from coordinator.fleet.tasks.waits import SIGNAL_BYTES_MAX, new_signal, parse_value
 from worker_agent.tasks.gateway import blobs, schema
@@ -68,7 +70,9 @@ class TaskRoutes:
         router: TaskRouter,
         verifier: TokenVerifier,
         webhook_paths: Sequence[str] = (),
+        cluster_version: Callable[[], int] = lambda: CLUSTER_VERSION,
     ) -> None:
+        self._cluster_version = cluster_version
         self._webhook_paths = webhook_paths
         self._unrestricted_router = router
         self._verifier = verifier
@@ -90,6 +94,15 @@ class TaskRoutes:
             web.get("/v1/tasks/{id}/logs", self._logs),
             web.get("/v1/tasks/{id}/events", self._events, allow_head=False),
         ]
+
+    @property
+    def keeps_keys(self) -> bool:
+        """Whether all owners keep an idempotency key for its whole time, and compare its arguments."""
+        return self._cluster_version() >= KEPT_KEYS_VERSION
+
+    def has_proxy_key(self, request: web.Request) -> bool:
+        """Return the value of `TaskSubmission.has_proxy_key` for a task that takes a request's Idempotency-Key."""
+        return request.headers.get("Idempotency-Key", "").startswith(PROXY_KEY_PREFIX) and self.keeps_keys
 
     def release_waiters(self) -> None:
         """End all waits and streams early, for shutdown. Their callers continue on another instance."""
@@ -150,6 +163,7 @@ class TaskRoutes:
         is_streamed = EVENT_STREAM in request.headers.get("Accept", "")
         with submitting(request, token, query.user, request.match_info["name"]):
             submission = _parse_submission(request, query)
+            submission.has_proxy_key = self.has_proxy_key(request)
             submission.is_interactive = is_streamed or query.wait_s > 0
             submission.arguments = await blobs.read_arguments(request, router.blobs(query.user))
             outcome = await router.submit(submission)

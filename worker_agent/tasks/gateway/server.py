@@ -68,6 +68,7 @@ class Gateway:
         health: Callable[[], str],
         sign_in: SignInSettings,
         unserved: Unserved,
+        cluster_version: Callable[[], int],
     ) -> None:
         self._settings = settings
         self._clock = clock
@@ -75,7 +76,7 @@ class Gateway:
         self._catalog = cluster.task_router.catalog
         self._tls = _tls_context(credentials) if settings.gateway_tls else None
         paths = executor.start_webhooks() if executor else []
-        self._routes = TaskRoutes(cluster.task_router, verifier, paths)
+        self._routes = TaskRoutes(cluster.task_router, verifier, paths, cluster_version)
         self._is_stopping = False
         self._calls: CallSockets | None = None
         self._probed_at_s = -math.inf

@@ -145,6 +145,7 @@ class ThreadRoutes:
         options = TaskSubmission(on_busy=parse_on_busy(body.on_busy or ""), trace_context=trace_context(request))
         thread = request.match_info["id"]
         message_id = body.id or request.headers.get("Idempotency-Key", "")
+        options.has_proxy_key = not body.id and self._tasks.has_proxy_key(request)
         rewind = model.new_rewind(body.replaces, body.seen) if body.replaces else None
         with submitting(request, token, calls.user, body.task):
             outcome = await calls.post(

@@ -380,9 +380,9 @@ class Owner:
         """Store a submission as a new task. Return False if the task already exists. See `Acceptance.accept`."""
         return self.acceptance.accept(submission, is_in_order=is_in_order, now_ms=now_ms)
 
-    def signal(self, tenant: Tenant, row: TaskRow, signal: TaskSignal) -> None:
+    def signal(self, tenant: Tenant, row: TaskRow, signal: TaskSignal, digest: bytes = b"") -> None:
         """Store a signal, and notify or wake its task. See `Control.signal` for the errors."""
-        self.control.signal(tenant, row, signal)
+        self.control.signal(tenant, row, signal, digest)
 
     def cancel(self, tenant: Tenant, row: TaskRow, *, is_descendant: bool = False) -> None:
         """Cancel a task and its descendants. See `Control.cancel`."""

@@ -3,6 +3,9 @@
 A task that is due for deletion is kept longer if it is still needed: its caller can run again, a child has not ended,
 or a message that it has taken still shows its result. Some of those have other owners, so `Jobs.sweep` fetches their
 statuses between `select` and `delete_unneeded`. The stages of a pipeline item are deleted together with the last one.
+
+An idempotency key is its task's id, so a task that `keeps_key` is never deleted early. It is *trimmed* instead: it
+loses its arguments, steps and log lines, and keeps what a repeat of its submission gets, which includes its output.
 """
 
 from __future__ import annotations
@@ -17,19 +20,22 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import TASK_STATE_UNSPECIFIED
 from coordinator.fleet.tasks.model import FINAL_STATES, REDRIVABLE_STATES
 from worker_agent.cluster.storage.key_index import IndexedKey
+from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.store import indexes, relatives, sequences
 from worker_agent.tasks.owner.store.indexes import Index, IndexEntry, Indexes, Retained
 from worker_agent.tasks.owner.store.relatives import Relation, Relative
-from worker_agent.tasks.owner.store.rows import ARGUMENTS, LOG, PAGE_ROWS, STEPS, index_key, log_prefix
-from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.store.rows import ARGUMENTS, LINES, LOG, PAGE_ROWS, STEPS, index_key, log_prefix
+from worker_agent.tasks.owner.store.table import TaskTable, disk_bytes
 from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.store.tenants import Tenants
 from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
 
-SWEPT_INDEXES = (Index.DONE, Index.OVER_LIMIT, Index.FAILED)
-TRIMMED_SHARE = 0.9
-"""The fraction of tasks.history_bytes_max to which a shard's tasks are trimmed once they exceed that limit."""
+SWEPT_INDEXES = (Index.DONE, Index.OVER_LIMIT, Index.FAILED, Index.TRIMMED)
+_HISTORY_INDEXES = (Index.DONE, Index.OVER_LIMIT)
+"""The indexes from which a shard gets space. An operator has yet to see the dead letters."""
+FILLED_SHARE = 0.9
+"""The fraction of tasks.history_bytes_max to which a shard's tasks are reduced once they exceed that limit."""
 YOUNG_LEASES = 3
 """How long a finished task is safe from early deletion, in multiples of tasks.lease_s.
 
@@ -81,7 +87,7 @@ class Retention:
         """
         if sum(sizes.values()) <= self._settings.history_bytes_max:
             return {}
-        left_bytes = round(TRIMMED_SHARE * self._settings.history_bytes_max)
+        left_bytes = round(FILLED_SHARE * self._settings.history_bytes_max)
         names = sorted(sizes, key=sizes.__getitem__)
         for position, name in enumerate(names):
             share_bytes = left_bytes // (len(names) - position)
@@ -119,9 +125,8 @@ class Retention:
         for stored in page:
             entry = IndexEntry.parse(tenant, stored.key)
             retained = Retained.parse(stored.value)
-            # Dead letters are never deleted early: an operator has yet to see them.
-            is_trimming = expired.size_bytes < excess_bytes and index is not Index.FAILED
-            keep_ms = young_ms if is_trimming else ttl_ms
+            needs_space = expired.size_bytes < excess_bytes and index in _HISTORY_INDEXES
+            keep_ms = young_ms if needs_space else ttl_ms
             submitted_ms = entry.sequence // sequences.PER_MS
             if submitted_ms + keep_ms > now_ms:  # All later ones are younger still.
                 return expired
@@ -145,7 +150,7 @@ class Retention:
     # Deleting
 
     def delete_unneeded(self, tenant: Tenant, task_ids: Iterable[str], statuses: Mapping[str, TaskStatus]) -> None:
-        """Delete the tasks in `task_ids` that no caller, child or taken message still needs.
+        """Delete or trim the tasks in `task_ids` that no caller, child or taken message still needs.
 
         `statuses` has those related tasks by id. One that is missing from it is assumed to need the task.
         """
@@ -156,12 +161,14 @@ class Retention:
                 tenant.cut()
 
     def _delete_if_unneeded(self, tenant: Tenant, row: TaskRow, statuses: Mapping[str, TaskStatus]) -> None:
-        is_needed = _may_run_again(row.task.caller_id, statuses)
+        stages = self._table.stages_until(tenant, row)
+        # With `told_until`, its end has not reached all its relatives yet.
+        is_in_use = _may_run_again(row.task.caller_id, statuses) or any(each.HasField("told_until") for each in stages)
+        is_needed = is_in_use
         has_more_relatives = False
-        for stage in self._table.stages_until(tenant, row):
+        for stage in stages:
             page = relatives.read_page(tenant, stage)
             has_more_relatives |= len(page) == PAGE_ROWS
-            is_needed |= stage.HasField("told_until")  # Its end has not reached all its relatives yet.
             if is_needed:
                 continue
             for relative in page:
@@ -170,10 +177,35 @@ class Retention:
                 else:  # Forget it, so that the next sweep gets to the following page.
                     relatives.remove(tenant, stage, relative.id)
 
-        if is_needed and row.index != Index.FAILED:  # A dead letter's time to live is final.
+        if has_more_relatives and not is_needed:
+            return
+        is_early = self._clock.wall_ms() < row.task.finished_unix_ms + self._indexes.ttl_ms(row.index)
+        if is_early and row.index not in _HISTORY_INDEXES:  # It was redriven, and has ended again since `select`.
+            return
+        if is_early and row.keeps_key and not is_in_use:
+            for stage in stages:
+                self._trim(tenant, stage)
+        elif is_needed and row.index != Index.FAILED:  # A dead letter's time to live is final.
             self._postpone(tenant, row)
-        elif is_needed or not has_more_relatives:
+        else:
             self.delete(tenant, row)
+
+    def _trim(self, tenant: Tenant, row: TaskRow) -> None:
+        """Delete all of a finished task but its outcome."""
+        task = row.task
+        self._tenants.stored_bytes -= disk_bytes(row)
+        self.forget_content(tenant, row)
+        if row.lines:
+            row.lines = 0
+            self.delete_log_page(tenant, log_prefix(row).removeprefix(LOG) + LINES)
+        row.log_bytes = row.output_bytes
+        row.log_bytes_saved = 0
+        del task.attempts[:-1]
+        for name in ("arguments", "trace_context", "questions"):
+            task.ClearField(name)
+        lifecycle.drop_signals(row, [each.id for each in task.signals])
+        task.is_trimmed = True
+        self._table.store(tenant, row)
 
     def _postpone(self, tenant: Tenant, row: TaskRow) -> None:
         """Check a task again when it has been overdue for twice as long, and at least once per retention period."""
@@ -182,7 +214,7 @@ class Retention:
         first_due_ms = row.task.finished_unix_ms + ttl_ms
         overdue_ms = now_ms - first_due_ms
         due_ms = max(first_due_ms, now_ms + min(ttl_ms, overdue_ms))
-        retained = Retained(since_ms=due_ms - ttl_ms, size_bytes=row.ByteSize() + row.log_bytes - row.log_bytes_saved)
+        retained = Retained(since_ms=due_ms - ttl_ms, size_bytes=disk_bytes(row))
         tenant.put(index_key(row), retained.encode())
 
     def delete(self, tenant: Tenant, row: TaskRow) -> None:

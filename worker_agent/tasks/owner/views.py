@@ -58,6 +58,7 @@ def publish(task: Task) -> TaskInfo:
         thread=task.thread,
         thread_position=task.thread_position,
         cluster_version=task.cluster_version,
+        is_trimmed=task.is_trimmed,
     )
     if task.trace_context:
         info.trace_context.update(task.trace_context)

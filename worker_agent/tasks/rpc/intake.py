@@ -21,7 +21,7 @@ from coordinator.common.model.errors import (
     Overloaded,
     QuotaExceeded,
 )
-from coordinator.common.model.keys import check_key, key_hash
+from coordinator.common.model.keys import SYSTEM_PREFIX, check_key, key_hash
 from coordinator.common.rpc.errors import error_of_detail
 from coordinator.common.runtime.grpc.errors import encode_error
 from coordinator.common.tls.certificates import Identity
@@ -148,6 +148,9 @@ class Intake:
         """Check that the caller may submit a task, give the task its id, and note which later stages it needs."""
         if isinstance(caller, CoordinatorError):
             return _Item(task, SubmitOutcome(error=encode_error(caller)))
+        task.ClearField("kept_key")
+        if task.idempotency_key and owner.context.cluster_version() >= model.KEPT_KEYS_VERSION:
+            _mark_key(task)  # Before `restrict` gives a user's key the reserved prefix.
         try:
             caller.restrict(task, catalog, self._settings)
             self._driver.apply(_identify, owner, task, caller)
@@ -326,6 +329,16 @@ class Intake:
 
     async def statuses(self, task_ids: Iterable[str]) -> dict[str, TaskStatus]:
         return await self._router.statuses(task_ids)
+
+
+def _mark_key(task: TaskSubmission) -> None:
+    """Set `kept_key` if a submission's idempotency key must outlast its task's history."""
+    is_recorded_elsewhere = task.credential.is_webhook and task.remember_s > 0  # See deliveries.py.
+    if task.has_proxy_key or task.is_check or is_recorded_elsewhere:
+        return
+    task.kept_key.SetInParent()
+    # The keys of brokers and cron have the reserved prefix.
+    task.kept_key.is_bound = not task.credential.is_webhook and not task.idempotency_key.startswith(SYSTEM_PREFIX)
 
 
 def _identify(owner: Owner, task: TaskSubmission, caller: Caller) -> None:

@@ -41,6 +41,7 @@ from worker_agent.tasks.owner.host import Owners, ranges_of
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.secrets import Reencryption
 from worker_agent.tasks.owner.store.tenant import Tenant
+from worker_agent.tasks.rpc.arguments.digests import digest_value
 from worker_agent.tasks.rpc.attachment import InstanceStream
 from worker_agent.tasks.rpc.callers import Caller, Callers, check_user_access
 from worker_agent.tasks.rpc.constraints import confine_hello
@@ -199,15 +200,17 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         caller = await self._caller(request, context, "SignalTask")
         if request.signal.ByteSize() > PARSED_HERE_BYTES:
             await asyncio.to_thread(check_signal, request.signal)
+            digest = await asyncio.to_thread(digest_value, request.signal.value)
         else:
             check_signal(request.signal)
+            digest = digest_value(request.signal.value)
         signal = request.signal
         if caller.kind != "shard worker" or not signal.sender:  # A worker that passes a call on has named its caller.
             set_sender(signal, caller.sender)
 
         def send(owner: Owner, tenant: Tenant, row: TaskRow) -> str:
             caller.check_thread(row.task.thread)
-            owner.signal(tenant, row, signal)
+            owner.signal(tenant, row, signal, digest)
             return tenant.user
 
         if request.is_routed:

@@ -104,14 +104,16 @@ class TaskSettings:
     result_ttl_s: Annotated[float, Range(1, 366 * DAY_S)] = 86_400.0
     """How long a finished task, and with it its idempotency key, is kept."""
     dead_letter_ttl_s: Annotated[float, Range(1, 366 * DAY_S)] = 604_800.0
-    """How long a failed task is kept."""
+    """How long a dead letter is kept."""
     history_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 268_435_456
     """Space for the tasks and journals of one shard. When it is full, old finished tasks are deleted early, starting
-    with the users who have the most. It is also the limit for one task's journal."""
+    with the users who have the most. One with an idempotency key keeps its outcome. This is also the limit for one
+    task's journal."""
     user_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 134_217_728
     """Space for one user's unfinished tasks and dead letters, including their journals. When it is full, submissions
     and signals are refused; children and awaited signals get more room. Tasks without a user are divided into 64
-    groups, each with this limit. Values stored as blobs do not count."""
+    groups, each with this limit. Values stored as blobs do not count. The outcomes that a full shard keeps for a user's
+    idempotency keys have a second limit of this size."""
     recurring_per_s: Annotated[float, Range(0.001, 1_000_000)] = 50.0
     """Rate at which each worker with shards starts the runs of recurring schedules that are due together. Raise it if
     such runs are late while the workers have CPU time to spare."""

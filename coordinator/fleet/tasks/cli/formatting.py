@@ -38,6 +38,8 @@ def value_text(value: object) -> str:
 
 def arguments_text(task: records.TaskInfo) -> str:
     """Return a task's arguments as they are stored, but without the list of their models' unset fields."""
+    if task.is_trimmed:
+        return "(deleted with its steps and log, because its shard needed space)"
     try:
         arguments = json.loads(task.arguments)
     except ValueError, RecursionError:  # Large arguments are a reference to a blob.
@@ -51,7 +53,7 @@ def arguments_text(task: records.TaskInfo) -> str:
 def task_to_plain(task: records.TaskInfo) -> dict[str, Plain]:
     """Convert a task for `-o json` and `-o yaml`, with its payloads decoded."""
     return to_plain(task) | {
-        "arguments": decode_value(arguments_text(task) or "{}"),
+        "arguments": None if task.is_trimmed else decode_value(arguments_text(task) or "{}"),
         "result": decode_value(task.result or "null"),
     }
 

@@ -65,7 +65,11 @@ def tasks() -> None:
 )
 @duration_option("--timeout", "timeout_s", help="How long it may run without finishing a step.")
 @click.option("--attempts", "attempts_max", type=click.IntRange(1, 1000), help="The runs allowed without progress.")
-@click.option("--idempotency-key", default="", help="Submissions with the same name, user and key are one task.")
+@click.option(
+    "--idempotency-key",
+    default="",
+    help="A repeat with the same name, user and key is one task. Other arguments are refused.",
+)
 @click.option(
     "--on-busy",
     type=click.Choice(tuple(ON_BUSY)),

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from coordinator.common.model.errors import (
+    IdempotencyKeyReused,
     InvalidRequest,
     PayloadTooLarge,
     TaskFailed,
@@ -190,6 +191,27 @@ async def test_signals_are_taken_in_order_and_once() -> None:
     assert await tester.result(task_id) == [1, None, "late"]
     with pytest.raises(TaskFinished):
         await tester.signal(task_id, "x")
+
+
+async def test_a_signals_key_belongs_to_its_value() -> None:
+    """A "no" with the key of a "yes" is not acknowledged, whether that is pending, consumed, or the task has ended."""
+
+    async def work(ctx: Context) -> Any:
+        await ctx.wait_for("start")
+        answer = await ctx.wait_for("pay")
+        await ctx.wait_for("end")
+        return answer
+
+    tester = make_tester(work)
+    task_id = await tester.start("work")
+    await tester.signal(task_id, "pay", {"ok": True, "usd": 5}, idempotency_key="k")
+    for next_signal in ("start", "end", ""):
+        await tester.signal(task_id, "pay", {"usd": 5.0, "ok": True}, idempotency_key="k")
+        with pytest.raises(IdempotencyKeyReused):
+            await tester.signal(task_id, "pay", {"ok": False, "usd": 5}, idempotency_key="k")
+        if next_signal:
+            await tester.signal(task_id, next_signal)
+    assert await tester.result(task_id) == {"ok": True, "usd": 5}
 
 
 async def test_a_full_buffer_still_takes_the_awaited_signal() -> None:

@@ -18,7 +18,14 @@ from coordinator.api.v1.thread_pb2 import Attachment, ThreadEvent
 from coordinator.apps.threads import model
 from coordinator.apps.threads.calls import File
 from coordinator.apps.threads.controls import awaits_yes_or_no, is_bare_answer
-from coordinator.common.model.errors import InvalidRequest, Overloaded, RefusalReason, Refused, TooBusy
+from coordinator.common.model.errors import (
+    IdempotencyKeyReused,
+    InvalidRequest,
+    Overloaded,
+    RefusalReason,
+    Refused,
+    TooBusy,
+)
 from coordinator.features.auth.tokens.model import Token
 from coordinator.features.blobs.reference import Reference, parse_reference
 from coordinator.features.blobs.transfer import download_value
@@ -253,6 +260,8 @@ async def _carry_out(
                     options=options,
                     rewind=rewind,
                 )
+    except IdempotencyKeyReused:  # Another tab has sent its version of this message first.
+        return intents.Refuse(intents.STALE)
     except Refused as error:
         if rewind and error.reason is RefusalReason.PRECONDITION:
             return intents.Refuse(intents.STALE)

@@ -204,6 +204,7 @@ class Exchange:
         key = self._request.headers.get("Idempotency-Key")
         if key:  # A proxy adds one, so that it may repeat the request.
             submission.idempotency_key = f"mcp/{_digest(key, self._session, self._id, arguments)}"
+            submission.has_proxy_key = self._tasks.has_proxy_key(self._request)
         if self._session:
             submission.trace_context[_CALL] = _digest(self._session, self._id)
         with submitting(self._request, self._token, self._user, params.name):

@@ -13,6 +13,7 @@ from worker_agent.tasks.dispatcher import deadlines
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.owner import lifecycle, validation
 from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.operations import repeats
 from worker_agent.tasks.owner.operations.codes import Codes
 from worker_agent.tasks.owner.operations.control_messages import ControlMessage, ControlMessages
 from worker_agent.tasks.owner.operations.notices import ChannelNotices
@@ -77,6 +78,7 @@ class Acceptance:
 
         Raises:
             InvalidRequest, QueueFull, Overloaded: It is refused.
+            IdempotencyKeyReused: The task exists, and has other arguments.
             Refused: It is new, and not `is_in_order`. Or its thread cannot be rewound as it asks.
         """
         context = self._context
@@ -89,8 +91,12 @@ class Acceptance:
         row = validation.admit(submission, catalog=context.catalog, settings=context.settings, now_ms=now_ms)
         if submission.is_check:
             return True
-        if self._table.row(tenant, submission.id):
+        existing = self._table.row(tenant, submission.id)
+        if existing:
+            repeats.check_submission(existing, submission)
             return False
+        if submission.HasField("kept_key"):
+            repeats.keep_key(row, submission)
         if tenant.is_suspended and row.traits.is_refused_while_suspended:
             raise UserSuspended(f"user {tenant.user[:100]!r} is suspended; an operator can resume them")
         answered_turn = self._codes.answer(tenant, submission) if submission.thread else ""
@@ -235,6 +241,8 @@ class Acceptance:
         """Raise if a new task's user, queue or pipeline is full, or if it would miss its deadline."""
         task = row.task
         self._tenants.check_bytes(entry.tenant, validation.CHILD_SHARES if task.caller_id else 1)
+        if row.keeps_key:
+            self._tenants.check_room_for_key(entry.tenant)
         buffer = 0
         if entry.stage and not is_delayed:
             buffer = task.pipeline.definition.stages[0].buffer or model.DEFAULT_STAGE_BUFFER

@@ -16,6 +16,7 @@ from coordinator.fleet.tasks.waits import check_room, is_awaited
 from worker_agent.tasks.dispatcher.obstacles import ended_attempts
 from worker_agent.tasks.owner import lifecycle, questions, validation
 from worker_agent.tasks.owner.context import OwnerContext
+from worker_agent.tasks.owner.operations import repeats
 from worker_agent.tasks.owner.operations.propagation import Propagation
 from worker_agent.tasks.owner.queueing.placement import Placement
 from worker_agent.tasks.owner.residents import Residents
@@ -60,8 +61,8 @@ class Control:
         self._residents = residents
         self._retention = retention
 
-    def signal(self, tenant: Tenant, row: TaskRow, signal: TaskSignal) -> None:
-        """Store a signal, and notify or wake its task.
+    def signal(self, tenant: Tenant, row: TaskRow, signal: TaskSignal, digest: bytes = b"") -> None:
+        """Store a signal, and notify or wake its task. A caller's signal has the `digest` of its value.
 
         Raises TaskFinished, Forbidden, QueueFull, Refused or InvalidRequest.
         """
@@ -71,6 +72,7 @@ class Control:
         task = row.task
         is_repeat = signal.id in row.signal_ids or any(each.id == signal.id for each in task.signals)
         if is_repeat:
+            repeats.check_signal(row, signal, digest)
             return
         if task.state in model.FINAL_STATES:
             state = model.state_name(task.state)
@@ -99,6 +101,8 @@ class Control:
 
         if task.thread:
             self._answers.on_signal(tenant, task, signal)
+        if digest and self._context.cluster_version() >= model.KEPT_KEYS_VERSION:
+            repeats.keep_signal(row, signal, digest)
         stored = _add_signal(task, signal, self._clock.wall_ms())
         if question:
             # Its wait may have ended without the owner's knowledge, and the next wait must not take this answer.
@@ -151,7 +155,7 @@ class Control:
         """Queue a dead letter or an expired task again.
 
         Raises:
-            Refused: It is a system user's, its schedule has an unfinished run, or it still cannot be admitted.
+            Refused: It is trimmed or a system user's, its schedule has an unfinished run, or it is still not admitted.
         """
         task = row.task
         if SYSTEM_USER.fullmatch(task.user):  # See `Endings.end`.
@@ -159,6 +163,12 @@ class Control:
                 RefusalReason.PRECONDITION,
                 f"task {task.id} cannot run again, because {task.name} keeps no message after it has ended; "
                 f"drop it with `clusterctl queues drop {task.id}`",
+            )
+        if task.is_trimmed:
+            raise Refused(
+                RefusalReason.PRECONDITION,
+                f"task {task.id} cannot run again, because its arguments and steps were deleted when its shard reached "
+                "tasks.history_bytes_max; submit it again with a new idempotency key",
             )
         if task.resident_memory_mb:  # A newer task may be running it.
             self._retention.delete(tenant, row)

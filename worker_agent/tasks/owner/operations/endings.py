@@ -119,6 +119,8 @@ class Endings:
         later.item_id = row.item_id or task.id
         later.task.signals.extend(task.signals)
         later.signal_ids.extend(row.signal_ids)
+        later.signal_digests.update(row.signal_digests)
+        later.keeps_key = row.keeps_key
         later.watchers.extend(row.watchers)
         del task.signals[:]
         del row.watchers[:]

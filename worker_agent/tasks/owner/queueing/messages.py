@@ -101,6 +101,8 @@ class Messages:
                 row = self._table.row_of(message)
                 self._placement.forget(message)
                 self._table.store(attempt.tenant, row)
+                if row.keeps_key and attempt.task.cluster_version:  # The message's outcome is in its taker.
+                    attempt.row.keeps_key = True
                 relatives.add(attempt.tenant, attempt.row, Relative(message_id, Relation.TAKEN))
 
     def interrupt(self, message: LiveTask, message_task: Task) -> None:

@@ -30,6 +30,8 @@ class Index(enum.StrEnum):
     """The dead letters."""
     OVER_LIMIT = "expired"
     """The other tasks that can be redriven: those that ran out of time (expired) or of budget (failed)."""
+    TRIMMED = "trimmed"
+    """The tasks that have only their outcome left. They count against their user, and not against their shard."""
 
 
 INDEXED_STATES = {
@@ -37,6 +39,7 @@ INDEXED_STATES = {
     Index.DONE: {lifecycle.SUCCEEDED, lifecycle.CANCELLED, lifecycle.FORWARDED},
     Index.FAILED: {lifecycle.FAILED},
     Index.OVER_LIMIT: {lifecycle.EXPIRED, lifecycle.FAILED},
+    Index.TRIMMED: set(FINAL_STATES),
 }
 _COUNTED_KINDS = {
     Index.WAITING: ("delayed", "waiting", "taken"),
@@ -104,6 +107,8 @@ class Indexes:
         since_ms = NEVER_MS if task.next_task_id else task.finished_unix_ms
         size_bytes -= row.log_bytes_saved  # The shard's budget is one of disk space.
         tenant.put(index_key(row), Retained(since_ms, size_bytes).encode())
+        if task.is_trimmed:
+            return
         self._tenants.stored_bytes += size_bytes
         if self._tenants.stored_bytes > self._settings.history_bytes_max:
             self._tenants.on_over_budget()
@@ -111,6 +116,8 @@ class Indexes:
 
 def index_of(task: Task) -> Index:
     """Return the index for a task that is not in memory."""
+    if task.is_trimmed:
+        return Index.TRIMMED
     if task.state == lifecycle.FAILED:
         # A spent budget leaves nothing to repair, and its user has been told to write again.
         return Index.OVER_LIMIT if task.error_code == OVER_BUDGET else Index.FAILED
@@ -128,6 +135,8 @@ def may_have_tasks(tenant: Tenant, index: Index) -> bool:
         return False
     if index is Index.DONE:  # The totals do not count these.
         return True
+    if index is Index.TRIMMED:
+        return tenant.totals.trimmed_bytes > 0
     return any(RestingKey.parse(each).kind in _COUNTED_KINDS[index] for each in tenant.totals.counts)
 
 

@@ -173,7 +173,10 @@ class UnsavedJournal:
             self.lines = []
         if self.outputs:
             entries = [each.SerializeToString() for each in self.outputs]
+            before_bytes = row.log_bytes - row.log_bytes_saved
             row.task.outputs = self._append(OUTPUTS, row.task.outputs, entries)
+            if row.task.cluster_version:  # An older task is never trimmed.
+                row.output_bytes += row.log_bytes - row.log_bytes_saved - before_bytes
             self.outputs = []
         if self.consumed:
             lifecycle.drop_signals(row, set(self.consumed))

@@ -127,7 +127,7 @@ class TaskTable:
         """Return the error for a task that has no row."""
         return TaskNotFound(
             f"task {task_id} not found; it may have been dropped or its user erased, and results expire after "
-            f"{self._settings.result_ttl_s:g} s, or sooner beyond tasks.history_bytes_max"
+            f"{self._settings.result_ttl_s:g} s, or without an idempotency key sooner beyond tasks.history_bytes_max"
         )
 
     # Storing
@@ -171,7 +171,10 @@ class TaskTable:
         row.index = index
         row.place = 0
         row.line = ""
-        if index is not Index.DONE:
+        if index is Index.TRIMMED:
+            row.counted_bytes = size_bytes
+            self._tenants.count_trimmed(tenant, size_bytes)
+        elif index is not Index.DONE:
             row.counted_as = _counted_as(row, index)
             row.counted_bytes = 0 if index is Index.OVER_LIMIT else size_bytes
             self._tenants.count(tenant, row.counted_as, row.counted_bytes, sign=1)
@@ -182,7 +185,8 @@ class TaskTable:
     def delete(self, tenant: Tenant, row: TaskRow) -> None:
         """Delete the row and the index entry of a finished task."""
         self._uncount(tenant, row)
-        self._tenants.stored_bytes -= row.ByteSize() + row.log_bytes - row.log_bytes_saved
+        if not row.task.is_trimmed:
+            self._tenants.stored_bytes -= disk_bytes(row)
         self.cached_rows.pop(row.task.id, None)
         tenant.put(TASK + token_of(row.task.id), None)
         tenant.put(index_key(row), None)
@@ -191,10 +195,17 @@ class TaskTable:
         """Take a task's row, as it was last stored, out of its tenant's totals."""
         if row.counted_as:
             self._tenants.count(tenant, row.counted_as, row.counted_bytes, sign=-1)
+        elif row.index == Index.TRIMMED:
+            self._tenants.count_trimmed(tenant, -row.counted_bytes)
         else:
             tenant.live_bytes -= row.counted_bytes
         row.counted_as = ""
         row.counted_bytes = 0
+
+
+def disk_bytes(row: TaskRow) -> int:
+    """Return about how much space a task's row, arguments and logs take on disk."""
+    return row.ByteSize() + row.log_bytes - row.log_bytes_saved
 
 
 def _counted_as(row: TaskRow, index: Index) -> str:

@@ -207,6 +207,11 @@ class Tenants:
         self._report(counted_as, tenant.user, sign)
         tenant.put(TOTALS, tenant.totals.SerializeToString() or None)
 
+    def count_trimmed(self, tenant: Tenant, change_bytes: int) -> None:
+        """Change the total size of a tenant's trimmed tasks."""
+        tenant.totals.trimmed_bytes += change_bytes
+        tenant.put(TOTALS, tenant.totals.SerializeToString() or None)
+
     def forget_totals(self, tenant: Tenant) -> None:
         """Empty the totals of a tenant whose rows are being erased."""
         self._report_totals(tenant.user, tenant.totals, -1)
@@ -230,17 +235,39 @@ class Tenants:
         bytes_max = self._dispatcher.settings.user_bytes_max
         if used_bytes < shares * bytes_max:
             return
-        whose = f"of user {tenant.user!r}" if tenant.user else "without a user that share a key"
         raise QueueFull(
-            f"the unfinished tasks and dead letters {whose} hold {used_bytes} bytes, and the limit is "
+            f"the unfinished tasks and dead letters {_whose(tenant)} hold {used_bytes} bytes, and the limit is "
             f"{bytes_max} (tasks.user_bytes_max); let tasks finish, cancel some, or have an "
             "operator drop the dead letters or raise the limit",
             is_user_limit=True,
         )
 
+    def check_room_for_key(self, tenant: Tenant) -> None:
+        """Raise QueueFull if a tenant's trimmed tasks use tasks.user_bytes_max."""
+        used_bytes = tenant.totals.trimmed_bytes
+        settings = self._dispatcher.settings
+        if used_bytes >= settings.user_bytes_max:
+            raise QueueFull(
+                f"the finished tasks {_whose(tenant)} hold {used_bytes} bytes of outcomes for their idempotency keys, "
+                f"and the limit is {settings.user_bytes_max} (tasks.user_bytes_max); each is kept for "
+                f"{settings.result_ttl_s:g} s, so try again later, return less, or have an operator raise the limit",
+                is_user_limit=True,
+            )
+
     def measure(self) -> Iterator[tuple[str, int]]:
-        """Yield the name of every tenant with the stored size of its tasks. This reads the whole shard."""
+        """Yield the name of every tenant with the stored size of its untrimmed tasks. This reads the whole shard."""
         for name in walk_users(self._reader):
             tenant = self.peek(name)
             has_tasks = tenant and tenant.keys(JOURNAL_PREFIX, 1)
-            yield name, tenant.read(partial(journal_bytes, user=name)) if tenant and has_tasks else 0
+            yield name, _history_bytes(tenant) if tenant and has_tasks else 0
+
+
+def _history_bytes(tenant: Tenant) -> int:
+    # Both are read without the pending writes, so that they agree.
+    stored = tenant.read(lambda reader: reader.get(tenant.name, [TOTALS]))
+    totals = TaskTotals.FromString(stored[0].value if stored else b"")
+    return max(0, tenant.read(partial(journal_bytes, user=tenant.name)) - totals.trimmed_bytes)
+
+
+def _whose(tenant: Tenant) -> str:
+    return f"of user {tenant.user!r}" if tenant.user else "without a user that share a key"

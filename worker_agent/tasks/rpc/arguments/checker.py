@@ -24,6 +24,7 @@ from coordinator.fleet.tasks.schemas import check_validator, compile_schema
 from worker_agent.common.argument_cost import TOO_COSTLY, is_cheap
 from worker_agent.common.fair_lock import FairLock
 from worker_agent.tasks.owner.validation import submitted_definition
+from worker_agent.tasks.rpc.arguments.digests import digest_arguments
 from worker_agent.tasks.rpc.arguments.large import LargeArguments
 from worker_agent.tasks.rpc.arguments.process import CheckerProcess
 from worker_agent.tasks.rpc.arguments.schema import find_problem
@@ -50,7 +51,10 @@ class ArgumentChecker:
     async def screen(
         self, submissions: Sequence[TaskSubmission], catalog: Catalog, may_defer: bool
     ) -> list[SubmitOutcome | None]:
-        """Return the outcome of each submission that is refused or deferred, and None for those that pass."""
+        """Return the outcome of each submission that is refused or deferred, and None for those that pass.
+
+        One that passes gets the digest of its arguments, if its idempotency key is bound to them.
+        """
         outcomes: list[SubmitOutcome | None] = []
         spent_s: defaultdict[str, float] = defaultdict(float)
         deferred_users: set[str] = set()
@@ -106,21 +110,26 @@ class ArgumentChecker:
         # The estimate holds only for the engine without backtracking, which cannot compile every pattern.
         if not large and is_cheap(schema, text) and (not schema or compile_schema(schema, False)):
             problem = find_problem(schema, text, may_backtrack=False)
+            if not problem and submission.kept_key.is_bound:
+                submission.kept_key.arguments_digest = digest_arguments(text)
         elif deadline_s is None:
             return False
         elif large:
             problem = await self._large.find_problem(submission, schema, large)
         else:
-            problem = await self._check_in_process(submission.user, schema, text, deadline_s)
+            problem = await self._check_in_process(submission, schema, text, deadline_s)
         if problem == TOO_COSTLY:
             audit.refused("arguments", "SubmitTasks", f"user={submission.user[:64]} name={name}: {problem}")
         if problem:
             raise InvalidArguments(f"invalid arguments for {name}: {problem}")
         return True
 
-    async def _check_in_process(self, user: str, schema: str, text: str, deadline_s: float) -> str:
+    async def _check_in_process(self, submission: TaskSubmission, schema: str, text: str, deadline_s: float) -> str:
         if asyncio.get_running_loop().time() < deadline_s:
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(deadline_s), self._fair_lock.hold(user):
-                    return await self._process.find_problem(schema, text)
+                async with asyncio.timeout_at(deadline_s), self._fair_lock.hold(submission.user):
+                    problem = await self._process.find_problem(schema, text)
+                    if not problem and submission.kept_key.is_bound:
+                        submission.kept_key.arguments_digest = await self._process.digest(text)
+                    return problem
         raise Overloaded("too many large arguments are waiting for validation; try again later", retry_after_s=1.0)

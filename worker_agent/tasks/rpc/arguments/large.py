@@ -49,6 +49,8 @@ class LargeArguments:
             async with self._fair_lock.hold(submission.user):
                 text = CompressedText(before, reference, await _read_parts(store, reference), after)
                 problem = await self._process.find_problem(schema, text, reference.size_bytes)
+                if not problem and submission.kept_key.is_bound:
+                    submission.kept_key.arguments_digest = await self._process.digest(text, reference.size_bytes)
                 del text  # Before the next check reads its parts.
             if problem:
                 return problem

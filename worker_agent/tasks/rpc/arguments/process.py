@@ -21,6 +21,8 @@ from worker_agent.common.process.environment import without_secrets
 from worker_agent.tasks.rpc.arguments import schema
 
 POLL_S = 0.05
+DIGEST_COST = 4
+"""How many times the limit for validation a digest may take, because it also sorts and encodes the arguments."""
 
 
 class CheckerProcess:
@@ -32,8 +34,17 @@ class CheckerProcess:
 
     async def find_problem(self, arguments_schema: str, text: str | schema.CompressedText, size_bytes: int = 0) -> str:
         """Return why the arguments are refused, or "". Raises Overloaded if the process cannot be started."""
+        return str(await self._ask(arguments_schema, text, allowed_s=cpu_s_max(size_bytes)))
+
+    async def digest(self, text: str | schema.CompressedText, size_bytes: int = 0) -> bytes:
+        """Return the digest of valid arguments, or b"" if even that takes too long. Raises Overloaded."""
+        answer = await self._ask(None, text, allowed_s=DIGEST_COST * cpu_s_max(size_bytes))
+        return answer if isinstance(answer, bytes) else b""
+
+    async def _ask(
+        self, arguments_schema: str | None, text: str | schema.CompressedText, *, allowed_s: float
+    ) -> str | bytes:
         loop = asyncio.get_running_loop()
-        allowed_s = cpu_s_max(size_bytes)
         try:
             child = await loop.run_in_executor(self._thread, self._ensure_child)
             limit_s = _cpu_s(child) + allowed_s
@@ -69,17 +80,17 @@ class CheckerProcess:
             pickle.load(self._child.stdout)  # Its imports do not count toward the limit.
         return self._child
 
-    def _exchange(self, child: subprocess.Popen[bytes], request: object) -> str:
+    def _exchange(self, child: subprocess.Popen[bytes], request: object) -> str | bytes:
         assert child.stdin is not None
         assert child.stdout is not None
         try:
             pickle.dump(request, child.stdin)
             child.stdin.flush()
-            problem: str = pickle.load(child.stdout)
+            answer: str | bytes = pickle.load(child.stdout)
         except OSError, EOFError, pickle.UnpicklingError:
             self._stop_child()
             return TOO_COSTLY  # It ran out of time, memory or stack.
-        return problem
+        return answer
 
     def _stop_child(self) -> None:
         child = self._child

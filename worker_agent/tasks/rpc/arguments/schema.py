@@ -20,6 +20,7 @@ from coordinator.features.blobs.reference import Reference
 from coordinator.features.blobs.transfer import decompress
 from coordinator.fleet.tasks.schemas import compile_schema
 from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS
+from worker_agent.tasks.rpc.arguments.digests import digest_arguments
 
 PROBLEM_CHARS_MAX = 300
 NICENESS = 5
@@ -35,13 +36,10 @@ class CompressedText(NamedTuple):
     parts: list[bytes]
     after: str
 
-    def find_problem(self, schema: str) -> str:
-        """Return why the text is not an object that matches the schema, or ""."""
-        try:
-            text = b"".join(decompress(self.reference, *each) for each in enumerate(self.parts)).decode()
-        except CorruptData, UnicodeError:
-            return "expected a JSON object in UTF-8"
-        return find_problem(schema, self.before + text + self.after, may_backtrack=True)
+    def expand(self) -> str:
+        """Return the whole text. Raises CorruptData or UnicodeError."""
+        text = b"".join(decompress(self.reference, *each) for each in enumerate(self.parts)).decode()
+        return self.before + text + self.after
 
 
 _HIGH, _LOW = "[dD][89abAB]..", "[dD][c-fC-F].."
@@ -85,8 +83,17 @@ def _parse_float(text: str) -> float:
 _DECODER = json.JSONDecoder(parse_constant=_reject_constant, parse_float=_parse_float)
 
 
+def _answer(schema: str | None, text: str | CompressedText) -> str | bytes:
+    """Return the problem of some arguments, or "". Without a schema, they are valid, so return their digest."""
+    try:
+        whole = text if isinstance(text, str) else text.expand()
+    except CorruptData, UnicodeError:
+        return "expected a JSON object in UTF-8"
+    return digest_arguments(whole) if schema is None else find_problem(schema, whole, may_backtrack=True)
+
+
 def serve() -> None:
-    """Run the checker process: read (schema, text, CPU limit) requests, and write each one's error message or "".
+    """Run the checker process: read (schema, text, CPU limit) requests, and write each one's `_answer`.
 
     The first message is sent before any request, and tells the worker that the process is ready.
     """
@@ -97,16 +104,15 @@ def serve() -> None:
         os.nice(NICENESS)
         with suppress(ValueError, OSError):  # A lower limit is in force, or the system has none.
             resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
-    problem = find_problem("{}", "{}", may_backtrack=True)
+    answer = _answer("{}", "{}")
     with suppress(EOFError, BrokenPipeError, MemoryError):
         while True:
-            pickle.dump(problem, sys.stdout.buffer)
+            pickle.dump(answer, sys.stdout.buffer)
             sys.stdout.buffer.flush()
             schema, text, cpu_s_max = pickle.load(sys.stdin.buffer)
             if sys.platform != "win32":  # The worker kills this process, unless the worker is killed first.
                 signal.setitimer(signal.ITIMER_PROF, 2 * cpu_s_max)
-            is_plain = isinstance(text, str)
-            problem = find_problem(schema, text, may_backtrack=True) if is_plain else text.find_problem(schema)
+            answer = _answer(schema, text)
             del text
 
 

@@ -10,10 +10,10 @@ import pytest
 
 from coordinator.api.v1 import state_pb2
 from coordinator.api.v1.blob_pb2 import BlobHolder
-from coordinator.api.v1.task_pb2 import ListTasksRequest, ListTasksResponse
+from coordinator.api.v1.task_pb2 import JournalEntry, KeptKey, ListTasksRequest, ListTasksResponse
 from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model import HASH_SPACE
-from coordinator.common.model.errors import InvalidRequest, Refused
+from coordinator.common.model.errors import InvalidRequest, QueueFull, Refused
 from coordinator.common.model.scope import Scope
 from tests.support.drivers.owner import DAY_S, Fleet
 from worker_agent.cluster.state import bulk, writes
@@ -22,7 +22,7 @@ from worker_agent.tasks.owner import listing
 from worker_agent.tasks.owner.lifecycle import EXPIRED, FAILED, SUCCEEDED
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.retention import YOUNG_LEASES, released_holders
-from worker_agent.tasks.owner.store.journal import read_arguments
+from worker_agent.tasks.owner.store.journal import read_arguments, read_outputs
 from worker_agent.tasks.owner.store.rows import log_prefix
 
 GONE = f"{0:016x}-{0:024x}"
@@ -106,6 +106,93 @@ def test_the_budget_takes_the_oldest_results_of_the_heaviest_user() -> None:
     assert listed(fleet) == ids[::-1]
     fleet.sweep(YOUNG_LEASES * fleet.settings.lease_s)
     assert listed(fleet) == [*ids[:2], *ids[-7:]][::-1]
+
+
+def run_with_key(fleet: Fleet, key: str, *, user: str = "ann", name: str = "work", result: str = "1") -> str:
+    """Submit a task with large arguments and a large journal, and run it unless it exists."""
+    arguments = json.dumps({"text": "x" * 5_500})
+    task = fleet.submit(name, user=user, arguments=arguments, idempotency_key=key, kept_key=KeptKey())
+    while fleet.assigned:
+        output = JournalEntry(kind="output", value='"paid"')
+        fleet.assigned[0].write(steps=[fleet.rng.randbytes(10_000)], lines=[b"line"], outputs=[output])
+        fleet.finish(result=result)
+    return task
+
+
+def sweep_when_old_enough(fleet: Fleet) -> None:
+    fleet.sweep(YOUNG_LEASES * fleet.settings.lease_s)
+
+
+@pytest.mark.parametrize("name", ["work", "line"])
+@pytest.mark.parametrize("user", ["ann", ""])
+def test_a_key_lasts_for_its_time_in_a_full_shard(user: str, name: str) -> None:
+    """The journal and the arguments go. The outcome stays for a day, and then nothing does."""
+    fleet = Fleet(TaskSettings(history_bytes_max=16_000))
+    fleet.attach()
+    task_id = run_with_key(fleet, "k", user=user, name=name)
+    finished_ms = fleet.task(task_id).finished_unix_ms
+    sweep_when_old_enough(fleet)
+    fleet.failover()
+    fleet.sweep(DAY_S - 60)
+
+    assert run_with_key(fleet, "k", user=user, name=name) == task_id
+    task = fleet.task(task_id)
+    assert (task.result, task.finished_unix_ms, task.arguments, task.is_trimmed) == ("1", finished_ms, "", True)
+    tenant, row = fleet.worker.owner.find(task_id)
+    assert [each.value for each in read_outputs(tenant, row, after=0)] == ['"paid"']
+    assert fleet.worker.rows.size(tenant.name).bytes <= tenant.totals.trimmed_bytes < 2_000
+    assert (len(listed(fleet, states=[SUCCEEDED])), fleet.metrics()["dead_letters"]) == (1, 0)
+    fleet.sweep(60)
+    assert not fleet.worker.rows.users("", 1)
+
+
+def test_kept_outcomes_count_only_against_their_user() -> None:
+    """They take nobody's history, and stop neither that user's repeats nor work without a key."""
+    fleet = Fleet(TaskSettings(history_bytes_max=50_000, user_bytes_max=100_000))
+    fleet.attach()
+    bobs = run_with_key(fleet, "k", user="bob")
+    anns = [run_with_key(fleet, str(number), result="1" * 30_000) for number in range(4)]
+    sweep_when_old_enough(fleet)
+    sweep_when_old_enough(fleet)
+    assert [fleet.task(each).is_trimmed for each in (bobs, *anns)] == [False, True, True, True, True]
+    assert not fleet.worker.owner.retention.is_over_budget
+
+    with pytest.raises(QueueFull, match=r"user 'ann'.*idempotency keys") as refusal:
+        run_with_key(fleet, "new")
+    assert refusal.value.is_user_limit
+    assert run_with_key(fleet, "0") == anns[0]
+    assert fleet.submit(user="ann") == fleet.finish()
+    assert fleet.states(run_with_key(fleet, "new", user="bob")) == "succeeded"
+    fleet.sweep(DAY_S)
+    assert fleet.states(run_with_key(fleet, "new")) == "succeeded"
+
+
+def test_a_taken_message_keeps_the_outcome_of_its_taker() -> None:
+    """The taker has no key of its own, and its journal still goes."""
+    fleet = Fleet(TaskSettings(history_bytes_max=16_000))
+    fleet.attach()
+    taker = fleet.submit("chat", user="ann", arguments=json.dumps({"text": "x" * 5_500}))
+    message = fleet.submit("chat", user="ann", idempotency_key="k", kept_key=KeptKey())
+    fleet.assigned[0].write(steps=[fleet.rng.randbytes(10_000)])
+    fleet.assigned[0].ask(take={"room": 1})
+    fleet.finish(result="1", write={"changes": {"taken": [message]}})
+    sweep_when_old_enough(fleet)
+    assert (fleet.task(taker).is_trimmed, fleet.task(message).result) == (True, "1")
+    fleet.sweep(DAY_S)
+    fleet.sweep(DAY_S)
+    assert not fleet.worker.rows.users("", 1)
+
+
+def test_a_trimmed_task_cannot_run_again() -> None:
+    """It would repeat its steps, without its arguments."""
+    fleet = Fleet(TaskSettings(history_bytes_max=1_024))
+    arguments = json.dumps({"text": "x" * 5_000})
+    task = fleet.submit(arguments=arguments, deadline_s=1, idempotency_key="k", kept_key=KeptKey())
+    fleet.wait(1)
+    sweep_when_old_enough(fleet)
+    with pytest.raises(Refused, match="new idempotency key"):
+        fleet.on_task(Owner.redrive, task)
+    assert fleet.states(task) == "expired"
 
 
 @pytest.mark.parametrize(("outcome", "released"), [("SUCCEEDED", [0, 2]), ("REJECTED", [2]), ("RELEASED", [2])])

@@ -5,19 +5,26 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from coordinator.api.v1.task_pb2 import SubmitTasksRequest, TaskSubmission
+from coordinator.api.v1.task_pb2 import KeptKey, SubmitTasksRequest, TaskSubmission
+from coordinator.api.v1.thread_pb2 import Attachment, ThreadEvent
 from coordinator.common.model.errors import Overloaded, Unreachable
+from coordinator.common.model.keys import SYSTEM_PREFIX
+from coordinator.common.model.scope import Scope
 from tests.support.drivers.owner import Fleet
 from worker_agent.tasks.rpc.callers import Caller
 from worker_agent.tasks.rpc.intake import Intake
 
+OPERATOR = Caller("certificate", "test")
 
-async def submit(fleet: Fleet, *tasks: TaskSubmission, left_s: float = 10, deliveries: Any = None) -> list[str]:
+
+async def submit(
+    fleet: Fleet, *tasks: TaskSubmission, left_s: float = 10, deliveries: Any = None, caller: Caller = OPERATOR
+) -> list[str]:
     """Return the error code of each submission, or "new" or "duplicate"."""
     driver = Mock(apply=fleet.worker.apply, settle_all=AsyncMock())
     owners = Mock(driver=driver, at=AsyncMock(return_value=fleet.worker.owner))
     router = Mock(catalog=Mock(get=AsyncMock(return_value=fleet.catalog)))
-    callers = Mock(identify_each=AsyncMock(return_value=[Caller("certificate", "test")] * len(tasks)))
+    callers = Mock(identify_each=AsyncMock(return_value=[caller] * len(tasks)))
     quotas: Any = AsyncMock()
     quotas.policy_cache.get.return_value = Mock(is_limited=lambda *_: False)
     intake = Intake(owners, router, callers, quotas, deliveries, fleet.settings)
@@ -53,3 +60,56 @@ async def test_an_unrecorded_webhook_event_is_not_acknowledged(fleet: Fleet, fai
     assert await submit(fleet, event, TaskSubmission(name="work"), deliveries=deliveries) == ["OutcomeUnknown", "new"]
     assert await submit(fleet, event, deliveries=deliveries) == [redelivered]
     assert len(fleet.worker.owner.table.entries) == 2
+
+
+def refund(arguments: str, key: str = "k", **fields: Any) -> TaskSubmission:
+    return TaskSubmission(name="work", user="ann", arguments=arguments, idempotency_key=key, **fields)
+
+
+@pytest.mark.parametrize("caller", [OPERATOR, Caller("token", "token/ann", Scope(user="ann"))])
+async def test_a_callers_key_belongs_to_its_arguments(fleet: Fleet, caller: Caller) -> None:
+    """That holds within one batch and after a failover. Options are not compared, and a caller's digest is ignored."""
+    batch = [refund('{"order":7}'), refund('{"order":8}'), refund('{ "order": 7 }', attempts_max=1)]
+    assert await submit(fleet, *batch, caller=caller) == ["new", "IdempotencyKeyReused", "duplicate"]
+    fleet.failover()
+    batch = [refund('{"order":8}'), refund('{"order":7}', kept_key=KeptKey(arguments_digest=b"other"))]
+    assert await submit(fleet, *batch, caller=caller) == ["IdempotencyKeyReused", "duplicate"]
+    (task_id,) = fleet.worker.owner.table.entries
+    assert fleet.task(task_id).arguments == '{"order":7}'
+
+
+@pytest.mark.parametrize(
+    ("fields", "keeps_key"),
+    [
+        ({"key": f"{SYSTEM_PREFIX}sources/inbox/1"}, True),
+        ({"key": f"{SYSTEM_PREFIX}cron/job/1"}, True),
+        ({"credential": {"is_webhook": True}}, True),
+        ({"has_proxy_key": True}, False),
+    ],
+)
+async def test_other_keys_are_not_compared(fleet: Fleet, fields: dict[str, Any], keeps_key: bool) -> None:
+    """Only a proxy's need not last, because its repeats follow within seconds."""
+    batch = [refund('{"delivery":1}', **fields), refund('{"delivery":2}', **fields)]
+    assert await submit(fleet, *batch, caller=Caller("shard worker", "worker/w1")) == ["new", "duplicate"]
+    (task_id,) = fleet.worker.owner.table.entries
+    assert fleet.worker.owner.find(task_id)[1].keeps_key == keeps_key
+
+
+async def test_a_key_from_before_the_upgrade_matches_any_arguments(fleet: Fleet) -> None:
+    context = fleet.worker.owner.context
+    context.cluster_version = lambda: 0
+    assert await submit(fleet, refund('{"order":7}')) == ["new"]
+    context.cluster_version = lambda: 3
+    assert await submit(fleet, refund('{"order":7}'), refund('{"order":8}')) == ["duplicate", "duplicate"]
+
+
+async def test_a_messages_id_belongs_to_its_text_and_files(fleet: Fleet) -> None:
+    """The arguments of a task that takes the history do not have them."""
+
+    def post(text: str, url: str) -> TaskSubmission:
+        message = ThreadEvent(id="k", text=text, attachments=[Attachment(url=url, media_type="image/png")])
+        return refund('{"messages":[]}', thread="trip", message=message)
+
+    cat, dog = "https://example.com/cat.png", "https://example.com/dog.png"
+    outcomes = await submit(fleet, post("hi", cat), post("hi", cat), post("bye", cat), post("hi", dog))
+    assert outcomes == ["new", "duplicate", "IdempotencyKeyReused", "IdempotencyKeyReused"]
