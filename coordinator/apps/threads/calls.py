@@ -5,7 +5,10 @@ from __future__ import annotations
 import secrets
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import suppress
+from copy import copy
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+from xxhash import xxh3_128
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.thread_pb2 import (
@@ -139,6 +142,9 @@ class ThreadCalls:
                 attachment.url = content
             else:
                 attachment.reference = str(await transfer.upload(blobs, content))
+        if message_id and files:
+            options = copy(options) if options else task_pb2.TaskSubmission()
+            options.files_digest = _digest_contents(files)
         return await self._submit(task, thread, message, arguments=arguments, options=options, rewind=rewind)
 
     async def regenerate(
@@ -209,3 +215,11 @@ class ThreadCalls:
             with suppress(TaskNotFound):  # It is outside the token's list.
                 await self.router.cancel(task_id)
         return len(turns)
+
+
+def _digest_contents(files: Sequence[File]) -> bytes:
+    digest = xxh3_128()
+    for file in files:
+        if not isinstance(file.content, str):
+            digest.update(file.content)
+    return digest.digest()

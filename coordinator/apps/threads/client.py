@@ -52,7 +52,8 @@ class AsyncThreadsClient(Namespace):
             thread: The thread's id: up to 128 ASCII letters, digits and . _ - : @
             attachments: Up to 20 files, of 20 MiB together.
             arguments: The handler's other arguments.
-            message_id: Names the message. Posting it again returns the same turn, as long as that task is kept.
+            message_id: Names the message. Posting it again returns the same turn, until a day after that has ended.
+                Another message with this id fails with IdempotencyKeyReused.
             on_busy: "queue" behind the thread's running turn, or "interrupt" it. By default, as the task is declared.
             replaces: The position of the user's message that this one is an edit of. The same write does a `rewind`.
             seen: With `replaces`, as for `rewind`.

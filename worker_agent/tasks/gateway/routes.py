@@ -55,6 +55,8 @@ EVENT_STREAM = "text/event-stream"
 TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
 OPENAPI_WORK_VALUES = 20_000
 """Generating the OpenAPI document takes as long as parsing this many JSON values."""
+_PROXY_KEY = re.compile(rf"{PROXY_KEY_PREFIX}[0-9a-f-]{{32,36}}")
+"""A request id of nginx, or a UUID of HAProxy. A caller's own key may happen to have the prefix too."""
 _PARSED_OPTIONS = ("wait_s", "priority", "on_busy")
 
 
@@ -102,7 +104,7 @@ class TaskRoutes:
 
     def has_proxy_key(self, request: web.Request) -> bool:
         """Return the value of `TaskSubmission.has_proxy_key` for a task that takes a request's Idempotency-Key."""
-        return request.headers.get("Idempotency-Key", "").startswith(PROXY_KEY_PREFIX) and self.keeps_keys
+        return bool(_PROXY_KEY.fullmatch(request.headers.get("Idempotency-Key", ""))) and self.keeps_keys
 
     def release_waiters(self) -> None:
         """End all waits and streams early, for shutdown. Their callers continue on another instance."""

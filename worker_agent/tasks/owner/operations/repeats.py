@@ -19,11 +19,14 @@ def keep_key(row: TaskRow, submission: TaskSubmission) -> None:
     """Make a new task's idempotency key last for its whole time, and bind it to the task's arguments."""
     row.keeps_key = True
     row.request_digest = _digest_request(submission)
+    if row.request_digest:
+        row.files_digest = submission.files_digest
 
 
 def check_submission(row: TaskRow, submission: TaskSubmission) -> None:
     """Raise IdempotencyKeyReused unless a submission repeats the task that has its key."""
-    if not _differ(row.request_digest, _digest_request(submission)):
+    has_other_files = _differ(row.files_digest, submission.files_digest)
+    if not has_other_files and not _differ(row.request_digest, _digest_request(submission)):
         return
     if submission.thread:
         raise IdempotencyKeyReused(
