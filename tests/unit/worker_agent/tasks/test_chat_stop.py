@@ -29,7 +29,7 @@ async def test_the_turn_is_cancelled_if_a_write_fails_first(monkeypatch: pytest.
     router = AsyncMock(cancel=cancel, blobs=Mock())
     router.catalog.get.return_value = Catalog(tasks={"chat": app.handlers["chat"].definition})
     router.submit.return_value = Mock(id="turn")
-    tasks = AsyncMock()
+    tasks = AsyncMock(has_proxy_key=Mock(return_value=False))
     tasks.authorize.return_value = (Mock(scope=Mock(user="ann")), router)
     routes = completions.ChatRoutes(tasks, Mock(wall_ms=lambda: 0)).table()
     [route] = [each for each in routes if each.method == "POST"]
