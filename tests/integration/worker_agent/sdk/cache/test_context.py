@@ -101,7 +101,7 @@ async def test_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.smoke("the cache")
 def test_invalidation_across_workers_without_servers(tmp_path: Path) -> None:
-    """A change on one worker invalidates another worker's memory and disk tiers within the bound."""
+    """A change on one worker invalidates another's memory and disk tiers within the bound. Users are apart."""
     with app_cluster(tmp_path, APP, change=one_pool_per_worker) as cluster:
         client = cluster.client()
 
@@ -117,6 +117,10 @@ def test_invalidation_across_workers_without_servers(tmp_path: Path) -> None:
         for task in [client.tasks.submit(*call("delete", str(number))) for number in range(64)]:
             task.result(timeout_s=WAIT_S)
         assert list(client.state.users()) == []
+
+        for user in ("ann", "bob"):
+            inbox = client.tasks.submit("second", {"key": "inbox", "loaded": f"mail of {user}"}, user=user)
+            assert inbox.result(timeout_s=WAIT_S) == f"mail of {user}"
 
 
 @pytest.mark.full

@@ -2,6 +2,8 @@
 
 import os
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import anthropic
@@ -10,6 +12,9 @@ import pytest
 
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
+from tests.support.app_cluster import app_cluster
+from tests.support.providers import openai_environment
+from tests.support.waiting import WAIT_S, wait_until
 from worker_agent import App, Context, PermanentError
 from worker_agent.examples.models import ANTHROPIC_MODEL, GOOGLE_MODEL, OPENAI_MODEL
 from worker_agent.sdk import summaries, threads
@@ -143,3 +148,24 @@ async def test_a_turn_from_before_the_upgrade_asks_as_it_did(monkeypatch: pytest
     """An older worker may run its summary task, and would refuse a model among the arguments."""
     monkeypatch.setattr(threads, "NAMES_MODEL_VERSION_MIN", 1_000)
     assert await summarizers(local_reply, model="ollama:small") == {"chat small"}
+
+
+@pytest.mark.full
+def test_a_cluster_with_a_key_for_openai_sends_it_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each provider is a server of its own, and `[llm]` names no model."""
+
+    def configure(config: ClusterConfig) -> ClusterConfig:
+        return replace(config, llm=replace(config.llm, history_tokens_max=1_000))
+
+    with StandInModel(default="Fine.") as ollama, StandInModel(default="Fine.") as hosted:
+        for name, value in openai_environment(hosted).items():
+            monkeypatch.setenv(name, value)
+        monkeypatch.setenv("OLLAMA_BASE_URL", ollama.environment["OLLAMA_BASE_URL"])
+        monkeypatch.setenv("OLLAMA_API_KEY", ollama.environment["OLLAMA_API_KEY"])
+        with app_cluster(tmp_path, "tests.support.apps.local_model:app", workers=1, change=configure) as cluster:
+            client = cluster.client()
+            for number in range(5):
+                client.threads.post("chat", f"{number}: " + "word" * 300, user="ann", thread="a").result(WAIT_S)
+            wait_until(lambda: client.tasks.list(name="summaries.chat", states=["succeeded"]).tasks, "it is summarized")
+        assert any(map(is_for_summary, ollama.requests))
+        assert hosted.requests == []
