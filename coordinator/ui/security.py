@@ -1,7 +1,8 @@
 """Browser sessions, and the checks that every request must pass.
 
-The dashboard calls the API with its own certificate, so it must enforce each user's role itself. Every route names the
-gRPC method that it stands for, and the session's token is checked against that method on every request.
+The dashboard reads with its own certificate, so it must enforce each user's role itself. Every route names the gRPC
+method that it stands for, and the session's token is checked against that method on every request. For actions, see
+also authority.py.
 """
 
 from __future__ import annotations

@@ -24,6 +24,7 @@ from coordinator.common.runtime.http.server import STOP_TIMEOUT_S
 from coordinator.common.tls import attribution, audit
 from coordinator.common.web.assets import Assets
 from coordinator.features.auth.tokens.verifier import TokenVerifier
+from coordinator.ui.authority import client_for
 from coordinator.ui.cache import ReadCache, is_outage
 from coordinator.ui.navigation import unused_sections
 from coordinator.ui.pages import (
@@ -156,6 +157,7 @@ class _Dashboard:
 
     async def _act(self, action: Action, request: web.Request) -> web.Response:
         view = await self._view(request, action.method)
+        view.cluster = client_for(view.user, self._cluster)
         with attribution.acting_for(view.user.token.name):
             done = await action.run(view)
         self._cache.expire()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
+from copy import copy
 from typing import Any
 
 from coordinator.api.conversion import Record, to_proto
@@ -61,6 +62,12 @@ class Connection:
             self._shared[create] = create(self)
         result: T = self._shared[create]
         return result
+
+    def sharing_only[T](self, create: Callable[[Connection], T], value: T) -> Connection:
+        """Return a view with the same links, in which `shared(create)` is `value` and all else is built anew."""
+        view = copy(self)
+        view._shared = {create: value}
+        return view
 
     def on_close(self, close: Callable[[], Awaitable[None]]) -> None:
         """Have `close` awaited while the links are still open. The last one registered runs first."""

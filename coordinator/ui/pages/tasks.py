@@ -70,7 +70,6 @@ async def _submit(view: View) -> Done:
         arguments = json.loads(view.text("arguments") or "{}")
     except (ValueError, RecursionError) as error:
         raise InvalidArguments(f"the arguments are not valid JSON: {error}") from None
-    view.user.token.scope.check(view.text("user"))
     task = await view.cluster.tasks.submit(
         view.text("name"), arguments, user=view.text("user"), priority=view.text("priority")
     )

@@ -46,6 +46,12 @@ async def approve(ctx: Context) -> object:
 
 
 @app.task
+async def refund(ctx: Context, sender: str) -> object:
+    answer = await ctx.select("refund", senders=[sender])
+    return answer and answer.sender
+
+
+@app.task
 async def buy(ctx: Context) -> list[object]:
     return [await ctx.wait_for("ok", senders="user", prompt=f"Charge {amount}?") for amount in (10, 900)]
 

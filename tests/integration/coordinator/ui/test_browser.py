@@ -148,6 +148,20 @@ async def test_answer_in_a_thread(page: Page, client: ClusterClient) -> None:
     await expect(card(page, "Threads")).to_contain_text("no threads")
 
 
+async def test_approve_with_the_token_that_a_wait_names(browser: Browser, address: str, client: ClusterClient) -> None:
+    """Another token is told why it may not."""
+    handle = client.tasks.submit("refund", {"sender": "token/finance"}, user="cy")
+    for name, outcome in (("shop", "from sender 'token/shop'"), ("finance", "Sent signal refund")):
+        async with await browser.new_context() as context:
+            page = await context.new_page()
+            await page.goto(f"http://{address}/tasks/{handle.id}")
+            await page.get_by_label("Token").fill(client.tokens.create(name, role="service"))
+            await click(page, "Sign in")
+            await click(page, "Send refund")
+            await expect(page.locator("body")).to_contain_text(outcome)
+    assert handle.result(WAIT_S) == "token/finance"
+
+
 async def test_a_pipeline_keeps_every_stage(page: Page, client: ClusterClient) -> None:
     """Earlier stages keep their output and attempts, during the run and after it."""
     handle = client.tasks.submit("relay", {"text": "first stage"})

@@ -192,10 +192,47 @@ def test_the_audit_log_names_the_user(url: str, client: ClusterClient) -> None:
     handle.wait(WAIT_S)
     assert visitor.post("/actions/redrive", id=handle.id).ok
     visitor.post("/actions/undrain", id="w1")
+    assert visitor.post("/actions/cancel", id=client.tasks.submit("approve", user="bea").id).ok
+    assert visitor.post("/actions/delete-thread", user="bea", thread="a").ok
+    client.tasks.submit("approve", user="bea").cancel()
     visitor.get("/workers/w1/drain")  # Reads are shared between users, so they name none.
     logs = [log for log in client.access.audit().values() if not isinstance(log, Exception)]
     actions = {each.action for log in logs for each in log.records if "for_token='bea'" in each.details}
-    assert actions == {"TaskService/ResolveDeadLetters", "ClusterService/UndrainNode"}
+    assert actions == {
+        "TaskService/ResolveDeadLetters",
+        "TaskService/CancelTask",
+        "TaskService/DeleteThread",
+        "ClusterService/UndrainNode",
+    }
+    assert all("for_token" in each.details for log in logs for each in log.records if "Cancel" in each.action)
+    assert "fleet_" not in str(logs)  # The start of a token's secret.
+
+
+def test_an_answer_comes_from_whoever_signed_in(url: str, client: ClusterClient) -> None:
+    """The token in `senders` answers, and no other does, nor does any answer for the dashboard's certificate."""
+    roles = {"finance": "service", "shop": "service", "boss": "operator"}
+    visitors = {name: Visitor(url).sign_in(client.tokens.create(name, role=role)) for name, role in roles.items()}
+
+    def accepted_from(sender: str) -> list[str]:
+        handle = client.tasks.submit("refund", {"sender": sender}, user="cy")
+        wait_until(lambda: handle.get().wait.signals, "it waits")
+        form = {"id": handle.id, "name": "refund", "value": "true"}
+        return [name for name in ("shop", "boss", "finance") if visitors[name].post("/actions/signal", **form).ok]
+
+    assert accepted_from("operator/admin") == []
+    assert accepted_from("token/finance") == ["finance"]
+    logs = [log for log in client.access.audit().values() if not isinstance(log, Exception)]
+    (record,) = (each for log in logs for each in log.records if "name=refund" in each.details)
+    assert record.caller == "token/finance"
+    assert "sender=token/finance" in record.details
+
+
+def test_an_action_has_the_limits_of_its_token(url: str, client: ClusterClient) -> None:
+    """As at a gateway, a service's token does not reach a suspended user, and an operator's does."""
+    client.users.suspend("sue")
+    for role, status in (("service", 403), ("operator", 200)):
+        visitor = Visitor(url).sign_in(client.tokens.create(f"{role}-for-sue", role=role))
+        assert visitor.post("/actions/delete-thread", user="sue", thread="a").status_code == status
 
 
 def test_a_full_pool_is_a_bottleneck(url: str, secret: str, client: ClusterClient) -> None:
