@@ -68,7 +68,7 @@ class NonDeterministic(Exception):
     """A replay of the handler made other calls than its journal holds. The task is paused.
 
     Args:
-        difference: What differs, or just its summary. Every role may read it, so it must not quote a user's values.
+        difference: What differs, or just its summary. It must be the same for all tasks that one change has paused.
         detail: More about it, for those who may read the task's errors.
     """
 
@@ -104,7 +104,7 @@ class Outage(Exception):
     """A service is unavailable. If this ends the attempt, the task waits for up to an hour, and uses up no attempt.
 
     Args:
-        reason: What is unavailable, and why. Operators see it.
+        reason: What is unavailable, and why. Like any error, it is shown only to those who may read the task.
         delay_s: The least time to wait, if the service has named one.
     """
 

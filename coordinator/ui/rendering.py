@@ -14,6 +14,7 @@ from coordinator.common.model.findings import describe_incomplete
 from coordinator.fleet.monitoring.capacity import INDICATORS
 from coordinator.fleet.monitoring.cli.formatting import format_share, format_value
 from coordinator.fleet.tasks.model import CLASSES
+from coordinator.fleet.tasks.redaction import reason_for_reader
 from coordinator.fleet.tasks.summary import AtLeast
 from coordinator.ui.navigation import GROUPS
 from coordinator.ui.period import RANGES_S
@@ -66,7 +67,13 @@ def create_environment() -> jinja2.Environment:
         lstrip_blocks=True,
     )
     environment.globals.update(
-        classes=CLASSES, indicators=INDICATORS, int=int, ranges=RANGES_S, section_groups=GROUPS, symbols=SYMBOLS
+        reason_for_reader=reason_for_reader,
+        classes=CLASSES,
+        indicators=INDICATORS,
+        int=int,
+        ranges=RANGES_S,
+        section_groups=GROUPS,
+        symbols=SYMBOLS,
     )
     environment.filters.update(
         age=formatting.age,

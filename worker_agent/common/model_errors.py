@@ -24,13 +24,6 @@ from coordinator.common.model.errors import CoordinatorError
 from worker_agent.errors import Outage, PermanentError, ProviderOutage, RetryAfter
 
 DETAIL_CHARS_MAX = 600
-_FAULT_IN_TEXT = re.compile(
-    r"the (?:request to the )?model endpoint at [\w.:-]{0,253} "
-    r"(?:returned HTTP \d{3}(?:; check [\w. ]{1,60})?|reports that the account has no credit left"
-    r"|sent an (?:invalid response|error in its reply)|failed(?:: Request timed out)?"
-    r"|ended its stream before the reply was complete"
-    r"|is unreachable: [\w .,:'-]{1,200}; check [\w .,']{1,100})"
-)
 _NO_CREDIT_400 = re.compile(
     "'code': 'billing_hard_limit_reached'"
     "|'message': '(?:Your credit balance is too low|You have reached your specified (?:workspace )?API usage limits)"
@@ -106,15 +99,6 @@ def says_too_long(message: str) -> bool:
 def fault_of(error: BaseException) -> str:
     """Return the provider's fault that an exception reports, or ""."""
     return error.fault if isinstance(error, ModelError | Outage) else ""
-
-
-def find_fault(message: str) -> str:
-    """Return the provider's fault in an error that has only its text, or "".
-
-    That is so if 0.1.0 has reported or stored the error, or if an app has quoted it in one of its own.
-    """
-    found = _FAULT_IN_TEXT.search(message[:DETAIL_CHARS_MAX])
-    return found[0] if found else ""
 
 
 def status_error(host: str, status: int, headers: Mapping[str, str], body: str, keys: Iterable[str]) -> ModelError:

@@ -1,7 +1,8 @@
 """Describe a *difference*: a mismatch between a replayed handler and its task's journal, which pauses the task. Pure.
 
 The invariant: a difference holds names from the app's code, and never an argument, a result or an exception's message.
-So it may be shown to roles that cannot read a user's data, and it is equal for all tasks that one change has paused.
+So it is equal for all tasks that one change has paused. But an app may build a step's name from a user's text, so the
+roles that cannot read a user's data get only its id and its location.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from coordinator.api.v1.task_pb2 import ReplayDifference
 
 TEXT_CHARS_MAX = 400
 INPUTS_MAX = 10
+PUBLIC_SUMMARY = "the app's code does not match the task's journal"
 _NAME_DIGITS = 3
 """How many hex digits at the start of a difference's id are a hash of the task's name alone."""
 
@@ -56,8 +58,17 @@ def to_message(task_name: str, difference: Difference | ReplayDifference) -> Rep
 
 def describe(difference: ReplayDifference) -> str:
     """Return a difference as one clause, without the advice."""
+    return f"{difference.summary} ({_reference(difference)})"
+
+
+def describe_publicly(difference: ReplayDifference) -> str:
+    """Like `describe`, but for every role, and so without the names of steps."""
+    return f"{PUBLIC_SUMMARY} ({_reference(difference)})"
+
+
+def _reference(difference: ReplayDifference) -> str:
     place = f" at {difference.location}" if difference.location else ""
-    return f"{difference.summary} (difference {difference.id}{place})"
+    return f"difference {difference.id}{place}"
 
 
 def _name_digits(task_name: str) -> str:

@@ -9,8 +9,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from coordinator.api.v1.task_pb2 import Task, TaskAttempt
-from coordinator.fleet.tasks.differences import describe
-from worker_agent.common.model_errors import find_fault
+from coordinator.fleet.tasks.differences import describe_publicly
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 
 CAUSE_CHARS_MAX = 400
@@ -48,10 +47,15 @@ def ended_attempts(task: Task) -> list[TaskAttempt]:
 
 
 def cause_of(task: Task) -> str:
-    """Return why a task is in an outage, without a provider's message, which may quote a prompt."""
+    """Return why a task is in an outage, for those who may read its errors."""
     attempt = ended_attempts(task)[-1]
-    fault = attempt.provider_fault or find_fault(attempt.error)
-    return " ".join((fault or attempt.error).split())[:CAUSE_CHARS_MAX]
+    return " ".join((attempt.provider_fault or attempt.error).split())[:CAUSE_CHARS_MAX]
+
+
+def public_cause_of(task: Task) -> str:
+    """Return why a task is in an outage, for every role. The reason of an app's `Outage` is a payload."""
+    fault = ended_attempts(task)[-1].provider_fault
+    return fault or f"task {task.name} has raised Outage, whose reason `clusterctl tasks show {task.id}` has"
 
 
 class Obstacles:
@@ -78,7 +82,7 @@ class Obstacles:
         last = ended_attempts(task)[-1]
         if task.pauses:
             self.paused[entry] = Pause(
-                version=last.app_version, cause=describe(task.difference), is_repeated=task.pauses > 1
+                version=last.app_version, cause=describe_publicly(task.difference), is_repeated=task.pauses > 1
             )
         elif last.is_over_quota:
             self.over_quota.add(entry)
@@ -90,7 +94,7 @@ class Obstacles:
         if entry not in outage.entries:  # An outage must not look new after a failover.
             outage.since_ms = min(outage.since_ms, task.outage_unix_ms)
         outage.until_ms = max(outage.until_ms, task.due_unix_ms + RETRY_MS)
-        outage.cause = cause_of(task)
+        outage.cause = public_cause_of(task)
         outage.entries.add(entry)
 
     def remove(self, entry: QueueEntry) -> None:

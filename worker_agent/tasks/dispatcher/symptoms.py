@@ -1,7 +1,7 @@
 """Measure whether a dispatcher's work is late, stuck or failing, and say why. No I/O.
 
-Invariant: the notes on a sample never quote a user, or an error other than the reason of an `Outage`. They are shown
-to the reader role and sent with alerts, so they only name handlers, steps, exception types and hosts.
+Invariant: the notes on a sample never quote a user or an app. They are shown to the reader role and sent with alerts,
+so they only name handlers, lines of code, exception types and the hosts of models.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from coordinator.api.v1.metrics_pb2 import HandlerResults
 from coordinator.common.metrics.samples import EventWindow, Sample
 from coordinator.common.model import errors
 from coordinator.fleet.tasks.model import CLASSES, SUMMARY_TASK_PREFIX
-from worker_agent.common.model_errors import find_fault
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.dispatcher.instances import Claim
 from worker_agent.tasks.dispatcher.obstacles import CAUSE_CHARS_MAX, Obstacles
@@ -262,8 +261,9 @@ def _describe_failure(result: AttemptResult | None) -> str:
         return "expires before it starts"
     if result.outcome in _OUTCOMES:
         return _OUTCOMES[result.outcome]
-    fault = result.provider_fault[:CAUSE_CHARS_MAX] or find_fault(result.error)
-    if fault:
-        return f"fails because {fault}"
+    if result.provider_fault:
+        return f"fails because {result.provider_fault[:CAUSE_CHARS_MAX]}"
+    if result.error_code:  # Its message is for the user, and does not begin with the exception's type.
+        return "refuses its user"
     exception = _EXCEPTION.match(result.error)
     return f"raises {exception['type']}" if exception else "fails"

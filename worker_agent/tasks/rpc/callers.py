@@ -65,6 +65,8 @@ class Caller(NamedTuple):
     """
     is_webhook: bool = False
     """Whether it is a gateway that vouches for a webhook or a phone call."""
+    is_reader: bool = False
+    """Whether it has the reader role, which sees no text from an app."""
 
     def check_access(self, tenant: Tenant) -> None:
         """Raise Unauthenticated for a token from before its user's erasure, or UserSuspended."""
@@ -206,12 +208,16 @@ class Callers:
                 issued_ms = token.created_ms
             elif token.role == "service":
                 issued_ms = math.inf
-            return Caller("token", f"token/{token.name}", token.scope, issued_ms=issued_ms)
+            return Caller(
+                "token", f"token/{token.name}", token.scope, issued_ms=issued_ms, is_reader=token.role == "reader"
+            )
         if credential.HasField("grant"):
             return await self._attempt(peer, credential.grant)
         if peer and peer.role is Role.INSTANCE:
             raise Forbidden(f"instance {peer.id} sent no token or grant for {method}; call a worker that holds shards")
-        return Caller("shard worker" if peer is None or peer.role is Role.WORKER else "certificate", _name(peer))
+        if peer is None or peer.role is Role.WORKER:
+            return Caller("shard worker", _name(peer))
+        return Caller("certificate", _name(peer), is_reader=peer.role is Role.READER)
 
     async def identify_each(
         self,

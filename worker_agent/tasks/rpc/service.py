@@ -31,6 +31,7 @@ from coordinator.common.tls import audit
 from coordinator.common.tls.authorization import STATE_CONTENTS
 from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
 from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.redaction import for_reader
 from coordinator.fleet.tasks.router import TaskRouter
 from coordinator.fleet.tasks.waits import check_signal, set_sender
 from worker_agent.cluster.state.writes import check_user
@@ -258,8 +259,16 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
 
     async def ListTasks(self, request: task_pb2.ListTasksRequest, context: Context) -> task_pb2.ListTasksResponse:
         caller = await self._caller(request, context, "ListTasks")
-        if not request.is_routed:
-            return await self._router.list_tasks(request)
+        if request.is_routed:
+            page = await self._list_here(request, caller)
+        else:
+            page = await self._router.list_tasks(request)
+        if caller.is_reader:
+            for task in page.tasks:
+                task.CopyFrom(for_reader(task))
+        return page
+
+    async def _list_here(self, request: task_pb2.ListTasksRequest, caller: Caller) -> task_pb2.ListTasksResponse:
         if caller.scope.user in (None, request.user):  # A user learns nothing about another.
             await check_user_access(self._owners, caller, request.user)
         owners = await self._owners_of(request.user)
@@ -316,6 +325,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         if not _may_read_state(context):
             for each in page.residents:
                 each.error = ""
+                each.reason = ""  # It may quote an error.
         return page
 
     async def RestartResident(

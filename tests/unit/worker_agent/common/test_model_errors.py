@@ -6,7 +6,7 @@ import pytest
 
 from coordinator.api.v1.task_pb2 import Task, TaskAttempt
 from worker_agent.common.model_errors import ModelError, early_end_error, event_error, status_error, transport_error
-from worker_agent.tasks.dispatcher.obstacles import cause_of
+from worker_agent.tasks.dispatcher.obstacles import cause_of, public_cause_of
 
 HOST = "llm.example"
 ERRORS = [
@@ -22,11 +22,17 @@ def failed_with(error: str, provider_fault: str = "") -> Task:
 
 
 @pytest.mark.parametrize("error", ERRORS, ids=str)
-def test_an_attempt_of_0_1_0_has_the_same_cause(error: ModelError) -> None:
-    """That release has stored only the message."""
+def test_the_cause_names_the_provider_and_quotes_nothing(error: ModelError) -> None:
     assert HOST in error.fault
     assert "diagnosis" not in error.fault
-    assert cause_of(failed_with(f"ModelOutage: {error}")) == error.fault
+    assert public_cause_of(failed_with(f"ModelOutage: {error}", error.fault)) == error.fault
+
+
+@pytest.mark.parametrize("error", ERRORS, ids=str)
+def test_an_apps_text_is_no_cause_even_if_it_quotes_a_providers_error(error: ModelError) -> None:
+    task = failed_with(f"Outage: {error.fault} with my diagnosis")
+    assert "diagnosis" in cause_of(task)
+    assert "diagnosis" not in public_cause_of(task)
 
 
 def test_the_cause_does_not_depend_on_the_wording() -> None:

@@ -26,7 +26,8 @@ from tests.support.drivers.owner import POOL
 from tests.unit.coordinator.fleet.monitoring.test_monitor import WORK, Leader, MeteredDriver
 from worker_agent.tasks.dispatcher.symptoms import SymptomMeter
 
-REFUSED = "ModelOutage: the model endpoint at llm.example returned HTTP 429: slow down, org-secret"
+FAULT = "the model endpoint at llm.example returned HTTP 429"
+REFUSED = f"ModelOutage: {FAULT}: slow down, org-secret"
 
 
 class Pool(MeteredDriver):
@@ -38,7 +39,9 @@ class Pool(MeteredDriver):
             self.wait(1)
 
     def refuse(self, delay_s: float, has_progress: bool = False) -> None:
-        self.finish("OUTAGE", retry_after_s=delay_s, error=REFUSED, write={"is_progress": has_progress})
+        self.finish(
+            "OUTAGE", retry_after_s=delay_s, error=REFUSED, provider_fault=FAULT, write={"is_progress": has_progress}
+        )
 
     def problems(self) -> list[str]:
         self.leader.report("w1")
@@ -126,7 +129,8 @@ def test_only_a_repeated_pause_is_a_problem(pool: Pool) -> None:
     pool.finish("PAUSED", difference={"summary": "step 'send' was not repeated"})
     for _ in range(2):
         (problem,) = pool.problems()
-        assert "task work: step 'send' was not repeated" in problem
+        assert "task work: the app's code does not match the task's journal (difference " in problem
+        assert "'send'" not in problem  # A step's name may quote a user.
         pool.failover()
     pool.pass_time(2)
     pool.assigned[0].write(is_progress=True)

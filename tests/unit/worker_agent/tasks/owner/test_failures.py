@@ -226,7 +226,7 @@ def test_callers_are_told_of_an_outage_once(fleet: Fleet, after: TaskOutput | No
     told: list[str] = []
     for _ in range(3):
         until_assigned(fleet)
-        fleet.finish("OUTAGE", error=ERROR)
+        fleet.finish("OUTAGE", error=ERROR, provider_fault=FAULT)
         while woken:
             woken.pop(0).pull(update := TaskUpdate())
             told += filter(None, [update.waiting_reason])
