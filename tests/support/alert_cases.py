@@ -74,6 +74,7 @@ CASES = [
     Case("tasks_paused", "pool/gpt", "tasks_paused", 0, 1, 1, "critical", PAGE),
     Case("tasks_failing_repeatedly", "pool/gpt", "consecutive_failures", 2, 3, 1, "warning", WARN),
     Case("tasks_unstartable", "pool/gpt", "tasks_unstartable", 0, 1, 1, "warning", WARN),
+    Case("tasks_expired", "pool/gpt", "expired_dead_letters", 0, 1, 1, "warning", WARN),
     Case("residents_failing", "pool/gpt", "residents_failing", 0, 1, 1, "warning", WARN),
     Case("residents_nearly_full", "pool/gpt", "residents_nearly_full", 0, 1, 0, "warning", WARN),
     Case("summaries_failing", "pool/gpt", "summary_failures", 2, 3, 1, "warning", WARN),

@@ -360,7 +360,7 @@ class TaskError(CoordinatorError):
 
 
 class TaskFailed(TaskError):
-    """The task is a dead letter."""
+    """The task has run out of attempts, or has failed permanently."""
 
 
 class TaskCancelled(TaskError):

@@ -553,7 +553,7 @@ class AsyncQueuesClient(Namespace):
             all: Or select all that match `pool` and `queue`.
             pool: Only this pool. By default, all.
             queue: Only this queue: "critical", "high", "normal" or "background".
-            expired: Make `all` select expired tasks instead of dead letters.
+            expired: Make `all` select the expired tasks, whether or not they are dead letters.
             paused: Make `all` select paused tasks instead.
 
         Raises:

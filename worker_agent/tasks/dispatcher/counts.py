@@ -22,6 +22,8 @@ FULL = "full"
 """The `RestingKey.kind` of a resident whose files are near a limit."""
 UNADMITTED = "unadmitted"
 """The `RestingKey.kind` of a dead letter that was refused when it was due, and has never run."""
+DEAD_EXPIRED = "dead_expired"
+"""The `RestingKey.kind` of a dead letter that has expired. Any other expired task has the kind "expired"."""
 
 
 class RestingKey(NamedTuple):
@@ -30,7 +32,7 @@ class RestingKey(NamedTuple):
     pool: str
     priority: int
     kind: str
-    """The name of a state, DELAYED, FAILING, FULL or UNADMITTED."""
+    """The name of a state, DELAYED, FAILING, FULL, UNADMITTED or DEAD_EXPIRED."""
     stage: str
     """A pipeline stage as PIPELINE/INDEX, the name of a failing or full resident, or empty."""
 

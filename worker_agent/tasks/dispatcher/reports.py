@@ -16,7 +16,7 @@ from coordinator.api.v1.task_pb2 import ClassStats, PoolStats
 from coordinator.common.metrics.registry import Subject
 from coordinator.common.metrics.samples import Sample
 from coordinator.fleet.tasks.model import CLASSES, Priority
-from worker_agent.tasks.dispatcher.counts import DELAYED, FAILING, FULL, UNADMITTED
+from worker_agent.tasks.dispatcher.counts import DEAD_EXPIRED, DELAYED, FAILING, FULL, UNADMITTED
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.instances import VERSION_CHARS_MAX, Claim
 from worker_agent.tasks.dispatcher.pool import Pool
@@ -190,7 +190,8 @@ def pool_samples(pool: Pool, now_s: float, now_ms: int) -> PoolSamples:
 
 def _add_counts(samples: _Samples, pool: Pool, attempts: list[Claim]) -> None:
     resting = pool.counts.resting
-    samples.whole.values["tasks_unstartable"] = sum(size for key, size in resting.items() if key.kind == UNADMITTED)
+    for metric, kind in (("tasks_unstartable", UNADMITTED), ("expired_dead_letters", DEAD_EXPIRED)):
+        samples.whole.values[metric] = sum(size for key, size in resting.items() if key.kind == kind)
     samples.whole.values["dead_letters"] = 0
     for group in _groups(pool):
         if group.phase is None:

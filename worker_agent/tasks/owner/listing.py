@@ -57,7 +57,7 @@ class _Filter:
         self.states = set(request.states) or set(TaskState.values()) - {lifecycle.FORWARDED}
         self.indexes = [index for index, states in INDEXED_STATES.items() if states & self.states]
         if request.only_dead_letters:
-            self.states &= {lifecycle.FAILED}
+            self.states &= INDEXED_STATES[Index.FAILED]
             self.indexes = [Index.FAILED]
         self.first_sequence = min(sequences.PER_MS * request.since_unix_ms, _SEQUENCE_MAX)
         self.last_sequence = _SEQUENCE_MAX

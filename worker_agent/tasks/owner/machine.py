@@ -95,7 +95,7 @@ class Owner:
         context = self.context
         self.shard = Shard(reader, context)
         self.tenants = Tenants(self.shard, context.dispatcher, context.corrupt)
-        self.indexes = Indexes(self.tenants, context.settings)
+        self.indexes = Indexes(self.tenants, context.settings, context.cluster_version)
         self.table = TaskTable(tenants=self.tenants, indexes=self.indexes, settings=context.settings, source=self)
         self.timers = Timers(self.tenants)
         self.sequences = Sequences(context.clock.wall_ms())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from functools import partial
-from itertools import starmap
+from itertools import product, starmap
 
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import ResolveDeadLettersRequest, ResolveDeadLettersResponse
@@ -22,11 +22,11 @@ from worker_agent.tasks.owner.store.tenant import Tenant
 CONCURRENT_TENANTS = 50
 
 
-def _index_of(request: ResolveDeadLettersRequest) -> Index:
-    """Return the index that lists the request's tasks, unless they are in memory."""
+def _indexes_of(request: ResolveDeadLettersRequest) -> list[Index]:
+    """Return the indexes that list the request's tasks, unless they are in memory."""
     if request.keep_replies:
-        return Index.WAITING
-    return Index.OVER_LIMIT if request.expired else Index.FAILED
+        return [Index.WAITING]
+    return [Index.FAILED, Index.OVER_LIMIT] if request.expired else [Index.FAILED]
 
 
 class Resolution:
@@ -36,7 +36,6 @@ class Resolution:
         self._owners = owners
         self._driver = owners.driver
         self._request = request
-        self._index = _index_of(request)
         self._response = ResolveDeadLettersResponse()
         self._refusals: list[Refused] = []
 
@@ -77,9 +76,9 @@ class Resolution:
                 for entry in pool.obstacles.paused:
                     self._resume(entry)
             return
-        for owner in owners:
-            for group in self._driver.in_groups(owner.tenants.having(prefix_of(self._index)), CONCURRENT_TENANTS):
-                await asyncio.gather(*(self._resolve_tenant(owner, tenant) for tenant in group))
+        for owner, index in product(owners, _indexes_of(self._request)):
+            for group in self._driver.in_groups(owner.tenants.having(prefix_of(index)), CONCURRENT_TENANTS):
+                await asyncio.gather(*(self._resolve_tenant(owner, tenant, index) for tenant in group))
 
     def finish(self) -> ResolveDeadLettersResponse:
         """Return the response, or raise the first task's refusal. The other tasks have been resolved either way."""
@@ -87,19 +86,20 @@ class Resolution:
             raise self._refusals[0]
         return self._response
 
-    async def _resolve_tenant(self, owner: Owner, tenant: Tenant) -> None:
+    async def _resolve_tenant(self, owner: Owner, tenant: Tenant, index: Index) -> None:
         after = ""
         while True:  # Each page is durable before the next one is read.
-            after = await self._driver.ask(tenant, partial(self._resolve_page, owner, tenant, after), is_change=True)
+            resolve_page = partial(self._resolve_page, owner, tenant, index=index, after=after)
+            after = await self._driver.ask(tenant, resolve_page, is_change=True)
             if not after:
                 return
 
-    def _resolve_page(self, owner: Owner, tenant: Tenant, after: str) -> str:
+    def _resolve_page(self, owner: Owner, tenant: Tenant, *, index: Index, after: str) -> str:
         """Resolve a page of the index, and return where the next one starts, or ""."""
-        rows, next_after = owner.queries.index_page(tenant, self._index, after)
+        rows, next_after = owner.queries.index_page(tenant, index, after)
         for row in rows:
-            if self._index is Index.OVER_LIMIT and row.task.state != lifecycle.EXPIRED:
-                continue  # It was over budget, and its user may have written again since.
+            if self._request.expired and index is not Index.WAITING and row.task.state != lifecycle.EXPIRED:
+                continue  # It has failed. If it was over budget, its user may have written again since.
             if self._matches(row.task.pool, model.CLASSES[row.task.priority].queue):
                 self.resolve(owner, tenant, row)
         return next_after

@@ -215,6 +215,14 @@ _SYMPTOMS = (
         "undo the change and redrive it, or drop it.",
     ),
     _rule(
+        "tasks_expired",
+        "expired_dead_letters > 0",
+        "pool",
+        1,
+        "Accepted tasks have expired in their queue. See `clusterctl queues dead`; "
+        "redrive them once the pool keeps up, or drop them.",
+    ),
+    _rule(
         "residents_failing",
         "residents_failing > 0",
         "pool",

@@ -248,7 +248,7 @@ def _pauses_text(tasks: Sequence[records.TaskInfo]) -> str:
 
 
 def dead_letters_table(response: records.ListTasksResponse) -> str:
-    """Format a list of failed tasks."""
+    """Format a list of dead letters."""
     now_ms = now_unix_ms()
     rows = [
         [

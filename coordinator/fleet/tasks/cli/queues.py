@@ -45,7 +45,7 @@ def list_queues(session: Session, pool: str) -> None:
 @limit_option
 @pass_session
 def dead(session: Session, pool: str, queue: str | None, since_ms: int, until_ms: int, limit: int) -> None:
-    """List dead letters: tasks that have failed permanently.
+    """List dead letters: tasks that have failed permanently, or expired without a deadline.
 
     Errors may contain user data, so read-only roles do not see them. `tasks show` has the logs.
 
@@ -63,7 +63,7 @@ def dead(session: Session, pool: str, queue: str | None, since_ms: int, until_ms
 @queues.command()
 @click.argument("ids", nargs=-1, metavar="[ID]...")
 @_all_option
-@click.option("--expired", is_flag=True, help="With --all, select the expired tasks instead of the dead letters.")
+@click.option("--expired", is_flag=True, help="With --all, select the expired tasks, even those with a deadline.")
 @click.option("--paused", is_flag=True, help="With --all, select the paused tasks instead.")
 @pool_option
 @queue_option

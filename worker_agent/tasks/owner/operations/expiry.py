@@ -1,6 +1,7 @@
 """End the waiting tasks that are out of time. No I/O.
 
 A deadline is final. A time to live is meant to shed a backlog, so it does not run while a task is held on purpose.
+`Indexes.choose` decides whether an expired task is a dead letter.
 """
 
 from __future__ import annotations

@@ -6,15 +6,15 @@ Every `task/` row has exactly one index entry, which is written in the same batc
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.api.v1.task_pb2 import Task
 from coordinator.common.config.sections.tasks import TaskSettings
+from coordinator.common.model.options import DAY_S
 from coordinator.fleet.tasks.model import FINAL_STATES, NEVER_MS
 from coordinator.fleet.tasks.notices import OVER_BUDGET
-from worker_agent.tasks.dispatcher.counts import UNADMITTED, RestingKey
+from worker_agent.tasks.dispatcher.counts import DEAD_EXPIRED, UNADMITTED, RestingKey
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.store.rows import INDEX, index_key
 from worker_agent.tasks.owner.store.tenant import Tenant
@@ -27,9 +27,9 @@ class Index(enum.StrEnum):
     WAITING = "waiting"
     DONE = "done"
     FAILED = "failed"
-    """The dead letters."""
+    """The dead letters, which have failed or expired."""
     OVER_LIMIT = "expired"
-    """The other tasks that can be redriven: those that ran out of time (expired) or of budget (failed)."""
+    """The other tasks that can be redriven: those that missed a deadline (expired) or spent a budget (failed)."""
     TRIMMED = "trimmed"
     """The tasks that have only their outcome left. They count against their user, and not against their shard."""
 
@@ -37,17 +37,19 @@ class Index(enum.StrEnum):
 INDEXED_STATES = {
     Index.WAITING: {lifecycle.WAITING, lifecycle.TAKEN},
     Index.DONE: {lifecycle.SUCCEEDED, lifecycle.CANCELLED, lifecycle.FORWARDED},
-    Index.FAILED: {lifecycle.FAILED},
+    Index.FAILED: {lifecycle.FAILED, lifecycle.EXPIRED},
     Index.OVER_LIMIT: {lifecycle.EXPIRED, lifecycle.FAILED},
     Index.TRIMMED: set(FINAL_STATES),
 }
 _COUNTED_KINDS = {
     Index.WAITING: ("delayed", "waiting", "taken"),
-    Index.FAILED: ("failed", UNADMITTED),
+    Index.FAILED: ("failed", UNADMITTED, DEAD_EXPIRED),
     Index.OVER_LIMIT: ("expired",),
 }
 """By index, the values of `RestingKey.kind` under which `Tenant.totals` counts the index's tasks."""
 _SCAN_ROWS = 128
+DEAD_EXPIRED_VERSION = 3
+"""The cluster version from which an expired task can be a dead letter."""
 
 
 class IndexEntry(NamedTuple):
@@ -88,9 +90,23 @@ class Retained(NamedTuple):
 class Indexes:
     """Writes the index entries of one shard."""
 
-    def __init__(self, tenants: Tenants, settings: TaskSettings) -> None:
+    def __init__(self, tenants: Tenants, settings: TaskSettings, cluster_version: Callable[[], int]) -> None:
         self._tenants = tenants
         self._settings = settings
+        self._cluster_version = cluster_version
+
+    def choose(self, row: TaskRow) -> Index:
+        """Return the index for a task that is not in memory."""
+        task = row.task
+        if task.is_trimmed:
+            return Index.TRIMMED
+        if task.state == lifecycle.FAILED:
+            # A spent budget leaves nothing to repair, and its user has been told to write again.
+            return Index.OVER_LIMIT if task.error_code == OVER_BUDGET else Index.FAILED
+        if task.state == lifecycle.EXPIRED:
+            is_dead = _is_still_wanted(row) and self._cluster_version() >= DEAD_EXPIRED_VERSION
+            return Index.FAILED if is_dead else Index.OVER_LIMIT
+        return Index.DONE if task.state in FINAL_STATES else Index.WAITING
 
     def ttl_ms(self, index: str) -> int:
         """Return how long the finished tasks in an index are kept."""
@@ -114,14 +130,15 @@ class Indexes:
             self._tenants.on_over_budget()
 
 
-def index_of(task: Task) -> Index:
-    """Return the index for a task that is not in memory."""
-    if task.is_trimmed:
-        return Index.TRIMMED
-    if task.state == lifecycle.FAILED:
-        # A spent budget leaves nothing to repair, and its user has been told to write again.
-        return Index.OVER_LIMIT if task.error_code == OVER_BUDGET else Index.FAILED
-    return next(index for index, states in INDEXED_STATES.items() if task.state in states)
+def _is_still_wanted(row: TaskRow) -> bool:
+    """Return whether an expired task is lost work. A caller who gives a deadline says that late work is useless."""
+    task = row.task
+    if task.resident_memory_mb or row.traits.summarizes_threads:  # The next turn that needs one starts another.
+        return False
+    if not task.has_deadline:
+        return True
+    # A channel gives its own messages a deadline of days, so that they outlast an outage. No caller waits that long.
+    return row.traits.outlasts_outages and task.expires_unix_ms - task.run_unix_ms > 1000 * DAY_S
 
 
 def prefix_of(index: Index) -> str:

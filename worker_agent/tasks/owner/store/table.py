@@ -12,10 +12,10 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model.errors import TaskNotFound
 from coordinator.fleet.tasks import model
-from worker_agent.tasks.dispatcher.counts import DELAYED, UNADMITTED, RestingKey
+from worker_agent.tasks.dispatcher.counts import DEAD_EXPIRED, DELAYED, UNADMITTED, RestingKey
 from worker_agent.tasks.dispatcher.entries import Source
 from worker_agent.tasks.owner import lifecycle
-from worker_agent.tasks.owner.store.indexes import Index, Indexes, index_of
+from worker_agent.tasks.owner.store.indexes import Index, Indexes
 from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt
 from worker_agent.tasks.owner.store.rows import LIVE, TASK, index_key, token_of
 from worker_agent.tasks.owner.store.tenant import Tenant
@@ -162,7 +162,7 @@ class TaskTable:
         tenant.put(LIVE + token, row.SerializeToString())
 
     def _store_resting(self, tenant: Tenant, row: TaskRow, *, token: str, size_bytes: int) -> None:
-        index = index_of(row.task)
+        index = self._indexes.choose(row)
         is_moving = row.index != index
         if row.index == IN_MEMORY:
             tenant.put(LIVE + token, None)
@@ -216,5 +216,7 @@ def _counted_as(row: TaskRow, index: Index) -> str:
     kind = DELAYED if is_delayed else model.state_name(state)
     if row.HasField("unadmitted"):
         kind = UNADMITTED
+    elif index is Index.FAILED and state == lifecycle.EXPIRED:
+        kind = DEAD_EXPIRED
     stage = f"{task.pipeline.definition.name}/{task.pipeline.stage}" if task.HasField("pipeline") else ""
     return RestingKey(pool=task.pool, priority=task.priority, kind=kind, stage=stage).encode()

@@ -11,6 +11,7 @@ import pytest
 from coordinator.api.v1 import state_pb2
 from coordinator.api.v1.blob_pb2 import BlobHolder
 from coordinator.api.v1.task_pb2 import JournalEntry, KeptKey, ListTasksRequest, ListTasksResponse
+from coordinator.apps.threads.model import CHANNEL_DEADLINE_S
 from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model import HASH_SPACE
 from coordinator.common.model.errors import InvalidRequest, QueueFull, Refused
@@ -79,7 +80,35 @@ def test_an_idempotency_key_lives_exactly_as_long_as_its_task(fleet: Fleet, user
     assert fleet.submit(user=user, idempotency_key="k") == fleet.finish() == task
 
 
-def test_expired_tasks_can_be_redriven_but_are_not_dead_letters(fleet: Fleet) -> None:
+@pytest.mark.parametrize("fields", [{}, {"user": "ann"}, {"name": "line"}, {"delay_s": 60}])
+def test_work_that_expires_in_its_queue_is_a_dead_letter(fields: dict[str, Any]) -> None:
+    """It outlasts results, a failover and a full shard, and a redrive takes it off the alert's count."""
+    fleet = Fleet(TaskSettings(history_bytes_max=1_024))
+    task = fleet.submit(arguments=json.dumps({"text": "x" * 2_000}), **fields)
+    fleet.wait(DAY_S)
+    fleet.failover()
+    fleet.sweep(7 * DAY_S - 1)
+    assert listed(fleet, only_dead_letters=True) == listed(fleet, states=[EXPIRED]) == [task]
+    assert not listed(fleet, states=[FAILED])
+    assert fleet.metrics()["dead_letters"] == fleet.metrics()["expired_dead_letters"] == 1
+    fleet.on_task(Owner.redrive, task)
+    fleet.attach()
+    assert [each.assignment.arguments for each in fleet.assigned] == [json.dumps({"text": "x" * 2_000})]
+    assert fleet.metrics()["dead_letters"] == fleet.metrics()["expired_dead_letters"] == 0
+
+
+@pytest.mark.parametrize(("deadline_s", "is_dead"), [(CHANNEL_DEADLINE_S, True), (30, False)])
+def test_a_channels_own_deadline_is_not_a_callers(fleet: Fleet, deadline_s: float, is_dead: bool) -> None:
+    """A caller on the phone waits for seconds."""
+    fleet.catalog = copy(fleet.catalog)
+    fleet.catalog.tasks["work"].traits.outlasts_outages = True
+    fleet.deploy()
+    task = fleet.submit(user="ann", deadline_s=deadline_s)
+    fleet.wait(deadline_s)
+    assert (fleet.states(task), listed(fleet, user="ann", only_dead_letters=True)) == ("expired", [task] * is_dead)
+
+
+def test_a_task_that_misses_its_deadline_can_be_redriven_but_is_no_dead_letter(fleet: Fleet) -> None:
     """The new result gets a full time to live."""
     task = fleet.submit(deadline_s=1)
     fleet.wait(2)
