@@ -265,6 +265,13 @@ WITHOUT = {
         fault_every_s=0.3,
         protections=Protections(checks_lease=False),
     ),
+    "confirmation_of_reads": Row(
+        findings=("not linearizable",),
+        worker_kinds=("stop_clock",),
+        changes=("weight",),
+        fault_every_s=2.0,
+        protections=Protections(confirms_reads=False),
+    ),
     "truncation_of_conflicts": Row(
         findings=("where another one applied", "not linearizable", "is not there", "acknowledged at"),
         worker_kinds=("alone", "isolate", "hole", "no_master"),
@@ -288,6 +295,10 @@ WITHOUT = {
         switch_off=_cut_unsealed,
     ),
 }
+
+
+def test_a_machine_whose_clock_stood_still_answers_no_read_with_old_data() -> None:
+    run_seed(0, WITHOUT["confirmation_of_reads"].plan)
 
 
 @pytest.mark.campaign

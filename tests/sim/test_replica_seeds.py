@@ -86,6 +86,22 @@ def test_replica_campaign(capsys: pytest.CaptureFixture[str]) -> None:
     run_campaign(run_seed, 5_000, capsys)
 
 
+STOPPED_CLOCKS = Plan(seconds=8.0, fault_every_s=2.0, kinds=("stop_clock",), think_s=0.05)
+
+
+def test_a_machine_whose_clock_stood_still_answers_no_read_with_old_data() -> None:
+    """Under its leases alone it would, because they have not run out on its clock."""
+    seeds = range(4)
+    assert all(run_seed(seed, STOPPED_CLOCKS).checks.counts["clock resumed"] for seed in seeds)
+
+    def run_unconfirmed() -> None:
+        for seed in seeds:
+            run_seed(seed, STOPPED_CLOCKS, Protections(confirms_reads=False))
+
+    with pytest.raises(SeedFailed, match="not linearizable"):
+        run_unconfirmed()
+
+
 def fingerprint(seed: int) -> str:
     """Run a seed and return a digest of everything that happened."""
     world = run_seed(seed)

@@ -46,7 +46,9 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--trace", type=Path, metavar="PATH", help="a CSV trace of the load (tasks, quota, scaling)")
     parser.add_argument("--systems", metavar="A,B", help="only these systems (overload, stream, turn, waits)")
     parser.add_argument(
-        "--scenarios", metavar="A,B", help="only these scenarios (availability, growth, overload, scaling, stream)"
+        "--scenarios",
+        metavar="A,B",
+        help="only these scenarios (availability, growth, overload, scaling, state, stream)",
     )
     parser.add_argument("--seconds", type=float, help="the length of each scenario (availability, growth, overload)")
     parser.add_argument("--instances", type=int, metavar="N", help="the size of the fleet (fleet; default: 100)")

@@ -317,6 +317,7 @@ class ReadRequest(_message.Message):
     IS_FORWARDED_FIELD_NUMBER: _builtins.int
     INCLUDE_HIDDEN_FIELD_NUMBER: _builtins.int
     GRANT_FIELD_NUMBER: _builtins.int
+    ACCEPTS_LEASE_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The user."""
     stale: _builtins.bool
@@ -327,6 +328,8 @@ class ReadRequest(_message.Message):
     """Allows the user's hidden keys, which hold tasks. Not for applications."""
     grant: _builtins.bytes
     """A signed Grant (keys.proto). Required from a stateless instance, and otherwise ignored."""
+    accepts_lease: _builtins.bool
+    """The primary may answer under its leases, without asking its replicas. Not for applications."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys; 1,000 at most."""
@@ -345,10 +348,11 @@ class ReadRequest(_message.Message):
         is_forwarded: _builtins.bool = ...,
         include_hidden: _builtins.bool = ...,
         grant: _builtins.bytes = ...,
+        accepts_lease: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["log", b"log"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "keys", b"keys", "log", b"log", "stale", b"stale", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_lease", b"accepts_lease", "grant", b"grant", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "keys", b"keys", "log", b"log", "stale", b"stale", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

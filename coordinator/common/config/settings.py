@@ -231,7 +231,8 @@ class StateSettings:
     """
 
     replica_lease_s: Annotated[float, Range(0.05, 600), Compare("less than", "session.session_lease_s")] = 1.5
-    """How long a primary may serve reads without contacting a replica. A new primary waits for this lease to expire."""
+    """How long a primary may serve its tasks' reads without contacting a replica. A new primary waits for this lease
+    to expire."""
     lag_timeout_s: Annotated[float, Range(0.05, 600)] = 3.0
     """Remove an in-sync replica that has not acknowledged a write for this long; writes wait until then. Low values
     remove healthy replicas on overloaded machines. A write to the primary's own disk may take three quarters of this

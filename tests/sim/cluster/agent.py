@@ -24,7 +24,7 @@ from worker_agent.cluster.session.driver import SessionDriver
 from worker_agent.cluster.session.machine import WorkerSession
 from worker_agent.cluster.shards.host import Shards
 from worker_agent.cluster.state.core import StateCore
-from worker_agent.cluster.state.operations import Operations, Outcome, request_deadline_s
+from worker_agent.cluster.state.operations import Operations, Outcome, Unconfirmed, request_deadline_s
 from worker_agent.cluster.state.routing import Router, ShardHint
 from worker_agent.cluster.storage.commit_loop import CommitLoop
 from worker_agent.cluster.telemetry.histograms import HistogramReporter
@@ -148,6 +148,8 @@ class Agent:
         started = self._operations.start(operation, deadline_s, hint)
         if isinstance(started, asyncio.Future):
             started = self._operations.finish(started, operation.write, deadline_s)
+        elif isinstance(started, Unconfirmed):
+            started = self._operations.confirm(started, operation, deadline_s)
         outcome = started if isinstance(started, Outcome) else await started
         if outcome.HasField("write"):
             self._worker.world.checks.acknowledged(operation.write, outcome.write.version)

@@ -54,7 +54,8 @@ class Checks:
         """Check a replica whose state has changed."""
         if shard.replica is not None:
             shard.replica.validate()
-        if not shard.may_read():
+        # Leases overlap after a clock has stood still. The histories must be linearizable all the same.
+        if not shard.may_read() or self.counts["clock stopped"]:
             return
         for shard_id in self._overlapping.get(shard.shard_id) or self._learn(shard):
             for peer in self._world.workers.values():

@@ -57,6 +57,8 @@ class Worker:
         self._rng = rng
         self._rate = 1.0 + rng.uniform(-world.plan.drift, world.plan.drift)
         self._offset_s = rng.uniform(10, 1_000)
+        self._stopped_at_s: float | None = None
+        """The true time at which the clock stopped, while it stands still."""
         self._has_tick_waiting = False
         self._jobs: dict[asyncio.Future[Any], Callable[[], object]] = {}
         """Thread jobs that have not run yet."""
@@ -77,7 +79,8 @@ class Worker:
     # Clock
 
     def monotonic(self) -> Monotonic:
-        return Monotonic(self._offset_s + self._rate * self._cluster.now_s)
+        true_s = self._cluster.now_s if self._stopped_at_s is None else self._stopped_at_s
+        return Monotonic(self._offset_s + self._rate * true_s)
 
     monotonic_s = monotonic
 
@@ -175,8 +178,18 @@ class Worker:
         """Freeze the event loop. The clock and the disk continue."""
         self.is_paused = True
 
+    def pause_machine(self) -> None:
+        """Freeze the event loop and the clock, as a hypervisor does."""
+        self.pause()
+        self.world.checks.counts["clock stopped"] += 1
+        if self._stopped_at_s is None:
+            self._stopped_at_s = self._cluster.now_s
+
     def resume(self) -> None:
         """End a pause."""
+        if self._stopped_at_s is not None:
+            self._offset_s -= self._rate * (self._cluster.now_s - self._stopped_at_s)
+            self._stopped_at_s = None
         self.is_paused = False
         if self._has_tick_waiting:
             self._has_tick_waiting = False

@@ -32,6 +32,7 @@ KINDS = (
     "move",
     "transfer",
     "seal",
+    "stop_clock",
 )
 DURATIONS_S = (0.05, 0.3, 0.8, 1.2, 2.0, 3.0)
 
@@ -133,6 +134,9 @@ class Faults:
             case "pause" | "long_pause":
                 worker.pause()
                 self._later(name, duration_s + (3.0 if kind == "long_pause" else 0.0))
+            case "stop_clock":
+                worker.pause_machine()
+                self._later(name, duration_s + 3.0)
             case "hole":
                 pair = [name, rng.choice(others)]
                 rng.shuffle(pair)

@@ -1,7 +1,8 @@
 """A simulated worker. It hosts real replica machines, has its own stores and clock, and serves clients.
 
 Like the real host, it performs actions in order, runs one store operation per shard at a time, and evaluates writes
-against both applied and in-flight records. A pause defers all events. A crash keeps the durable part of the stores.
+against both applied and in-flight records. A pause defers all events, and may stop the clock. A crash keeps the durable
+part of the stores.
 """
 
 from __future__ import annotations
@@ -203,7 +204,7 @@ class Hosted:
         self.feed(Barrier(self._next_token))
 
     def _sure(self, then: Callable[[], None], answer: Answer) -> None:
-        """Call `then` once the applied state is known to be current, by lease or by barrier."""
+        """Call `then` once the applied state is known to be current, as the State API does."""
 
         def settled(end: Settle) -> None:
             if end.error is not None:
@@ -211,7 +212,7 @@ class Hosted:
             else:
                 then()
 
-        if self.machine.may_read(self.worker.clock()):
+        if self.machine.may_read_alone(self.worker.clock()):
             then()
         else:
             self._barrier(settled)
@@ -283,6 +284,8 @@ class Worker:
         self._rng = rng
         self.rate = 1.0 + rng.uniform(-world.plan.drift, world.plan.drift)
         self._offset_s = rng.uniform(10, 1_000)
+        self._stopped_at_s: float | None = None
+        """The true time at which the clock stopped, while it stands still."""
         self.life = 0
         self.is_up = False
         self.is_paused = False
@@ -299,7 +302,16 @@ class Worker:
 
     def clock(self) -> Monotonic:
         """Return the worker's monotonic time."""
-        return Monotonic(self._offset_s + self.rate * self.world.now_s)
+        true_s = self.world.now_s if self._stopped_at_s is None else self._stopped_at_s
+        return Monotonic(self._offset_s + self.rate * true_s)
+
+    def _start_clock(self) -> None:
+        """Let a stopped clock continue from the time that it shows."""
+        if self._stopped_at_s is not None:
+            lost_s = self.world.now_s - self._stopped_at_s
+            self._offset_s -= self.rate * lost_s
+            self._stopped_at_s = None
+            self.world.checks.clock_resumed(lost_s)
 
     def world_time(self, moment: Monotonic) -> float:
         """Convert a time on the worker's clock to true time."""
@@ -328,6 +340,7 @@ class Worker:
 
     def start(self) -> None:
         """Start a new process."""
+        self._start_clock()
         self.life += 1
         self.is_up, self.is_paused = True, False
         self._backlog.clear()
@@ -367,11 +380,18 @@ class Worker:
         """Freeze the process."""
         self.is_paused = True
 
+    def pause_machine(self) -> None:
+        """Freeze the process and its clock, as a hypervisor does."""
+        self.pause()
+        if self._stopped_at_s is None:
+            self._stopped_at_s = self.world.now_s
+
     def resume(self) -> None:
         """Resume the process and run the deferred events."""
         if not self.is_paused:
             return
         self.is_paused = False
+        self._start_clock()
         while self._backlog and self.is_up and not self.is_paused:
             self._backlog.popleft()(self)
 

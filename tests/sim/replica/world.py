@@ -4,7 +4,7 @@ Only the replica machines are real. The rest is simulated: in-memory stores that
 with their own clocks (worker.py), streams (net.py), the masters' decisions (master.py), clients (clients.py) and faults
 (faults.py). This module checks the invariants, at every step and at the end:
 
-- At most one worker may answer for a shard, and applied prefixes agree.
+- At most one worker holds a shard's leases, unless a clock has just stood still. Applied prefixes agree.
 - No acknowledged write is lost, and histories are linearizable.
 - The shards recover within RESTORED_S_MAX after the last fault, and their replicas converge.
 """
@@ -24,7 +24,7 @@ from tests.sim.replica.faults import Faults, Plan
 from tests.sim.replica.master import Config, Master, Move
 from tests.sim.replica.net import Net
 from tests.sim.replica.store import request_of
-from tests.sim.replica.worker import Hosted, Worker
+from tests.sim.replica.worker import SESSION_S, Hosted, Worker
 from tests.sim.seeds import SeedFailed, reproduce
 from worker_agent.cluster.replication.core import Protections
 from worker_agent.cluster.replication.interface import ReportReplica
@@ -53,13 +53,22 @@ class Checks:
         self.counts: Counter[str] = Counter()
         self._acknowledged: defaultdict[int, list[tuple[float, int]]] = defaultdict(list)
         """For each shard, the time of each acknowledgment and the highest sequence acknowledged by then."""
+        self._lost_s = 0.0
+        """The time for which clocks have stood still. The age of a stale read leaves it out."""
+        self._leases_hold_from_s = 0.0
+
+    def clock_resumed(self, lost_s: float) -> None:
+        """Excuse the leases and ages that a stopped clock has measured. Histories must stay linearizable."""
+        self.counts["clock resumed"] += 1
+        self._lost_s += lost_s
+        self._leases_hold_from_s = self._world.now_s + SESSION_S / (1.0 - self._world.plan.drift)
 
     def stepped(self, hosted: Hosted) -> None:
         """Check a replica machine after a step."""
         hosted.machine.validate()
         now = hosted.worker.clock()
-        self._check_age(hosted, hosted.machine.age_s(now))
-        if not hosted.machine.may_read(now):
+        self._check_age(hosted, hosted.machine.age_s(now) + self._lost_s)
+        if not hosted.machine.may_read(now) or self._world.now_s < self._leases_hold_from_s:
             return
         for worker in self._world.workers.values():
             other = worker.hosted.get(hosted.shard_id)
@@ -207,6 +216,8 @@ class World:
         if not self._is_whole():
             return False
         for shard in self.master.shards.values():
+            if any(shard.shard_id not in self.workers[name].stores for name in shard.in_sync):
+                return False  # The last fault has deleted it, and the master does not know yet.
             stores = [self.workers[name].stores[shard.shard_id] for name in shard.in_sync]
             places = {(store.position().last, store.position().applied, store.digest()) for store in stores}
             if len(places) != 1 or len({place[:2] for place in places}) != 1:

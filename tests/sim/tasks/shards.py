@@ -57,6 +57,9 @@ class Primary:
     def may_read(self) -> bool:
         return self._has_leases and not self.is_deposed and self._kernel.now_s >= self.stalled_until_s
 
+    def may_read_alone(self) -> bool:
+        return False
+
     def report_corruption(self, error: CorruptData) -> bool:
         raise error
 

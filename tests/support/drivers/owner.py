@@ -218,7 +218,7 @@ class Worker:
         self.commit()
         return result
 
-    async def ask[T](self, tenant: Tenant, event: Callable[[], T]) -> T:
+    async def ask[T](self, tenant: Tenant, event: Callable[[], T], *, accepts_lease: bool = False) -> T:
         return self.apply(event)
 
     def spawn(self, owner: Owner, work: Coroutine[Any, Any, None]) -> None:

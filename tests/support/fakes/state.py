@@ -156,6 +156,9 @@ class FakeShard:
     def may_read(self) -> bool:
         return self.is_serving and self.has_lease
 
+    def may_read_alone(self) -> bool:
+        return self.may_read() and self.in_sync_count < 2
+
     async def has_barriers(self, count: int) -> None:
         """Wait until `count` reads have reached a barrier."""
         while self.barriers < count:

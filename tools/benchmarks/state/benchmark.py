@@ -5,6 +5,7 @@
 - `overload_*`: ours only, with far more puts than the cluster can serve; see overload.py.
 - With `shards`: ours only, at 64 and 1,024 shards. `idle_cpu_percent` (of one core) and `cpu_ms_per_put` are summed
   over the three workers; `memory_mib` is the largest worker's resident memory after the load.
+- `--scenarios reads` measures instead what the confirmation of a read costs; see reads.py.
 
 We acknowledge a write once it is synced to two workers' disks. `redis` acknowledges from one process's memory.
 `redis-durable` syncs its log on every write and waits for the replica, which is comparable to ours. We use mutual TLS;
@@ -17,7 +18,7 @@ import asyncio
 import random
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -28,6 +29,7 @@ from coordinator.common.config.settings import ClusterConfig
 from tools.benchmarks.result import Emit, Params, emit_quantiles
 from tools.benchmarks.state.load import BATCH, Ledger, closed_loop, fill, value_of
 from tools.benchmarks.state.overload import measure_overload
+from tools.benchmarks.state.reads import measure_reads
 from tools.benchmarks.state.redis_cluster import RedisSystem
 from tools.benchmarks.state.systems import OurSystem, Store, System
 from tools.dev.debian_package import PackageError
@@ -47,11 +49,21 @@ QUICK = Size(numbers=2_000, load_s=1.5, warm_up_s=0.5, shard_counts=(64,))
 CLIENTS = (1, 64)
 BATCH_CLIENTS = (1, 4)
 START_TIMEOUT_S = 180.0
+SCENARIOS = ("redis", "reads")
+DEFAULT_SCENARIOS = ("redis",)
 
 
-def run(emit: Emit, size: Size | None = None) -> None:
+def run(emit: Emit, size: Size | None = None, scenarios: Sequence[str] = DEFAULT_SCENARIOS) -> None:
     """Run the full benchmark."""
     size = size or Size()
+    if "redis" in scenarios:
+        _compare_with_redis(emit, size)
+    if "reads" in scenarios:
+        for replicas in (2, 3):
+            measure_reads(emit, replicas=replicas, numbers=size.numbers, load_s=size.load_s)
+
+
+def _compare_with_redis(emit: Emit, size: Size) -> None:
     makers: list[Callable[[Path], System]] = [OurSystem, RedisSystem, partial(RedisSystem, is_durable=True)]
     for make in makers:
         with tempfile.TemporaryDirectory(prefix="coordinator-bench-") as directory:
@@ -114,14 +126,14 @@ async def _measure_workers(emit: Emit, system: OurSystem, size: Size, params: Pa
         await store.close()
 
 
-def run_default(emit: Emit) -> None:
+def run_default(emit: Emit, scenarios: Sequence[str] = DEFAULT_SCENARIOS) -> None:
     """Measure each case for half as long, and leave out the cluster of 1,024 shards."""
-    run(emit, Size(numbers=10_000, load_s=4.0, shard_counts=(64,)))
+    run(emit, Size(numbers=10_000, load_s=4.0, shard_counts=(64,)), scenarios)
 
 
-def run_quick(emit: Emit) -> None:
+def run_quick(emit: Emit, scenarios: Sequence[str] = DEFAULT_SCENARIOS) -> None:
     """Run a short version (about a minute), with too few samples for a meaningful p99."""
-    run(emit, QUICK)
+    run(emit, QUICK, scenarios)
 
 
 async def _measure(emit: Emit, system: System, size: Size) -> None:

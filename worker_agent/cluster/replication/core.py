@@ -62,7 +62,9 @@ class Protections:
     requires_before_report: bool = True
     """A joining replica becomes required before it is reported as caught up."""
     checks_lease: bool = True
-    """A primary serves reads only while its leases are valid."""
+    """A primary serves leased reads only while its leases are valid."""
+    confirms_reads: bool = True
+    """A read of the State API waits for an answer from every required replica, whatever the leases say."""
     truncates_conflicts: bool = True
     """A secondary truncates records that conflict with the primary's log."""
     persists_epoch: bool = True

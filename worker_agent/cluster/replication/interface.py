@@ -108,7 +108,7 @@ class Submit(Struct, frozen=True):
 
 
 class Barrier(Struct, frozen=True):
-    """Ask the primary to confirm that the applied rows are safe to read. Completes with a Settle."""
+    """Ask all required replicas to confirm that this one is still their primary. Completes with a Settle."""
 
     token: int
 

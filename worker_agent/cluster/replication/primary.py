@@ -1,4 +1,4 @@
-"""The primary role: order writes, replicate them to all required replicas, and serve reads under leases.
+"""The primary role: order writes, replicate them to all required replicas, and confirm reads.
 
     WAITING      uninitialized, or a previous process used this epoch   Assigned -> RECOVERING
     RECOVERING   waits out its granted lease; replicates its log        done -> SERVING
@@ -11,6 +11,8 @@
 - A (sequence, epoch) pair is never reused. A sent record keeps its position even if the local append failed, and an
   epoch that a previous process may have used is never used again.
 - Group commit: one append runs at a time. Writes that arrive meanwhile share the next append and message.
+- A barrier waits for the acks of one round of heartbeats, which all barriers since the last `pump` share. Their
+  timestamps only tell which message an ack answers.
 - On a full disk, unsent writes fail with a definite error; the others stay in the log and may be applied. Reads
   continue, and new writes are rejected until a retry succeeds.
 """
@@ -30,7 +32,7 @@ from worker_agent.cluster.replication.handoff import HandoffPreparation, handoff
 from worker_agent.cluster.replication.in_flight import InFlight
 from worker_agent.cluster.replication.interface import Barrier, Progress, ReportReplica, ShardView, Submit
 from worker_agent.cluster.replication.messages import record_bytes, to_us
-from worker_agent.cluster.replication.progress import Phase, Tail
+from worker_agent.cluster.replication.progress import Phase, Secondary, Tail
 from worker_agent.cluster.replication.streams import Streams
 from worker_agent.cluster.storage.interface import LogRecord, StoreFull
 from worker_agent.cluster.storage.operations import AppendRecords, ApplyLog, TruncateLog
@@ -74,6 +76,7 @@ class Primary:
         refused until then.
         """
         self._barriers: deque[tuple[int, int]] = deque()
+        """For each waiting barrier, the earliest send time of a message that can confirm it, and its token."""
         self._drain_deadline = NEVER
         self._handoff_ack_deadline = NEVER
         self._handoff: replication_pb2.Handoff | None = None
@@ -140,15 +143,15 @@ class Primary:
 
     @property
     def has_applied_all(self) -> bool:
-        """Whether all committed records are applied, with no move, read barrier or store failure left to handle."""
+        """Whether all committed records are applied, with no move or store failure left to handle."""
         return self._is_plain and self.streams.committed == self._disk.position.applied
 
     @property
     def _is_plain(self) -> bool:
-        """Whether this primary serves in a durable epoch, with no move, read barrier or store failure in progress."""
+        """Whether this primary serves in a durable epoch, with no move or store failure in progress."""
         view, core = self.view, self._core
         is_moving = view.joining or view.handoff_to or view.is_sealed
-        if self.state is not PrimaryState.SERVING or is_moving or self._barriers:
+        if self.state is not PrimaryState.SERVING or is_moving:
             return False
         is_durable = self.streams.epoch == view.epoch and core.epoch_seen <= self._disk.position.epoch_seen
         return is_durable and not core.block_reason and self._pumped_at >= core.blocked_until
@@ -181,8 +184,13 @@ class Primary:
         return True
 
     def may_read(self, now: Monotonic) -> bool:
-        """Return True if the applied rows are safe for a linearizable read."""
+        """Return True if the leases allow a read of the applied rows."""
         return self.is_serving and (self.streams.have_leases(now) or not self._core.protections.checks_lease)
+
+    def may_read_alone(self, now: Monotonic) -> bool:
+        """Return True if this is the only copy, and its session lease allows a read."""
+        needs_confirmation = self.streams.required and self._core.protections.confirms_reads
+        return not needs_confirmation and self.may_read(now)
 
     def age_s(self, now: Monotonic) -> float:
         """Return the seconds since it last knew that no other primary could commit; 0 while it may read."""
@@ -259,14 +267,14 @@ class Primary:
         )
 
     def on_barrier(self, now: Monotonic, barrier: Barrier) -> None:
-        """Confirm a read: immediately under valid leases, otherwise after a round of heartbeats."""
+        """Queue a read for confirmation by the next round of heartbeats."""
         if self.state is not PrimaryState.SERVING:
             self._writes.settle(barrier.token, error=self._not_primary())
-        elif self.may_read(now):
+        elif self.may_read_alone(now):
             self._writes.settle(barrier.token, sequence=self._disk.position.applied)
         elif len(self._barriers) >= BARRIERS_MAX:
             self._writes.settle(
-                barrier.token, error=Overloaded("too many reads are waiting for a lease; try again later")
+                barrier.token, error=Overloaded("too many reads are waiting for the shard's replicas; try again later")
             )
         else:
             now_us = to_us(now)
@@ -274,20 +282,19 @@ class Primary:
             # message, their timestamps could not be told apart, so wait for a later one.
             is_ambiguous = any(each.sent_us >= now_us for each in self.streams.secondaries.values())
             self._barriers.append((now_us + is_ambiguous, barrier.token))
-            self._request_confirmation(now)
 
-    def _request_confirmation(self, now: Monotonic) -> None:
-        since_us, now_us = self._barriers[-1][0], to_us(now)
-        self.streams.send_heartbeats(
-            now, [each for each in self.streams.required if each.sent_us < min(since_us, now_us)]
-        )
+    def _unasked(self) -> list[Secondary]:
+        """Return the required secondaries that have been sent nothing that could confirm the newest barrier."""
+        since_us = self._barriers[-1][0]
+        return [each for each in self.streams.required if each.phase is Phase.STREAMING and each.sent_us < since_us]
 
     def _settle_barriers(self, now: Monotonic) -> None:
         while self._barriers:
             since_us, token = self._barriers[0]
-            is_confirmed = self.may_read(now) or (self.streams.required and self.streams.all_answered(since_us))
+            is_confirmed = self.streams.all_answered(since_us) if self.streams.required else self.may_read(now)
             if not is_confirmed or self._core.may_be_replaced(now):
-                self._request_confirmation(now)
+                if to_us(now) >= self._barriers[-1][0]:
+                    self.streams.send_heartbeats(now, self._unasked())
                 return
             self._barriers.popleft()
             self._writes.settle(token, sequence=self._disk.position.applied)
@@ -342,6 +349,9 @@ class Primary:
             streams.suspend_lag_detection(now)
         self._pumped_at = now
         if self._is_plain:
+            if self._barriers:
+                # Before the records, whose ack would also wait for the secondaries' disks.
+                self._settle_barriers(now)
             self._write()
             streams.pump(now)
             self._commit(now)
@@ -481,6 +491,8 @@ class Primary:
                 deadlines.append(Monotonic(max(secondary.probe_at, now)))
             elif secondary.phase is Phase.STREAMING:
                 deadlines.append(Monotonic(max(streams.heartbeat_at(secondary), now)))
+        if self._barriers and self._unasked():
+            deadlines.append(now)
         if self.state is PrimaryState.RECOVERING and now < self._core.promised_until:
             deadlines.append(self._core.promised_until)
         if self.state is PrimaryState.SERVING and self.view.handoff_to:

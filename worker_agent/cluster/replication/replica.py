@@ -5,8 +5,10 @@
 - Log matching. An epoch's only primary creates each (sequence, epoch) once, and a secondary accepts a record only after
   a matching predecessor. Equal pairs therefore imply equal log prefixes, and all replicas apply the same committed
   records (secondary.py).
-- Leases. A primary serves reads only while it holds leases from all required replicas. A new primary waits for the
-  lease that it granted to expire (primary.py), unless the old primary has announced that it stopped.
+- Confirmed reads. A barrier passes once every required replica has answered a message that was sent after it began.
+  The next primary is one of them, and would have refused. No clock is trusted, so a paused machine cannot pass it.
+- Leases. A primary serves other reads only while it holds leases from all required replicas. A new primary waits for
+  the lease that it granted to expire (primary.py), unless the old primary has announced that it stopped.
 - Fencing. A replica rejects epochs below the highest that it has seen, and persists an epoch before revealing it
   (core.py). A primary stops as soon as it learns of a higher epoch.
 - Reconfiguration without a pause. A primary keeps serving in the next epoch if it already requires all replicas of that
@@ -104,8 +106,12 @@ class Replica:
         return isinstance(self._role, Primary) and self._role.is_serving
 
     def may_read(self, now: Monotonic) -> bool:
-        """Return True if the applied rows are safe for a linearizable read. Check before and after reading."""
+        """Return True if the leases allow a read of the applied rows. Check before and after reading."""
         return isinstance(self._role, Primary) and self._role.may_read(now)
+
+    def may_read_alone(self, now: Monotonic) -> bool:
+        """Like `may_read`, but return False if there is a replica that could confirm the read."""
+        return isinstance(self._role, Primary) and self._role.may_read_alone(now)
 
     @property
     def primary_id(self) -> str:

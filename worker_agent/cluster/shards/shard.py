@@ -430,8 +430,11 @@ class LocalShard:
     def may_read(self) -> bool:
         return self._replica is not None and self._replica.may_read(self._context.clock.monotonic())
 
-    async def barrier(self) -> None:
-        await self._request(interface.Barrier(next(self._tokens)))
+    def may_read_alone(self) -> bool:
+        return self._replica is not None and self._replica.may_read_alone(self._context.clock.monotonic())
+
+    def barrier(self) -> asyncio.Future[int]:
+        return self._request(interface.Barrier(next(self._tokens)))
 
     def submit(self, payload: bytes) -> asyncio.Future[int]:
         clock, newest_ms = self._context.clock, self._queue.buffer.newest_ms if self._queue is not None else 0
@@ -457,7 +460,7 @@ class LocalShard:
             self._replica.take(self._context.clock.monotonic(), event)
             self._context.commits.defer_until_tick(self.advance)
         else:
-            self.feed(event)
+            self.take(event)  # The barriers of one event loop iteration share a message.
         return future
 
     def stale_age_s(self) -> float | None:

@@ -1,6 +1,7 @@
 """Read and write user state on this worker, for the gRPC service and for local applications.
 
-A read uses applied rows. The leases are checked before and after it; if either check fails, it waits for a barrier.
+A read uses applied rows, and is answered once a barrier has confirmed that this worker was still the primary. So is the
+rejection of a write, which reveals those rows. An only copy, and a read with `accepts_lease`, rely on leases instead.
 
 A write is evaluated (writes.py) and submitted in one event loop step, so its conditions still hold when it enters the
 log. If evaluation must wait for pending writes, later writes of that user queue behind it to prevent starvation. A
@@ -23,7 +24,8 @@ import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 from coordinator.api.v1 import state_pb2
 from coordinator.common.config.settings import StateSettings
@@ -60,10 +62,18 @@ from worker_agent.cluster.state.writes import (
 from worker_agent.cluster.storage.interface import Reader
 
 Submitted = asyncio.Future[int]
+Query = state_pb2.ReadRequest | state_pb2.ScanRequest
 
 LOCAL_TIMEOUT_S = 5.0
 USER_QUEUE_MAX = 1_024
 """Maximum number of writes waiting for earlier writes of the same user."""
+
+
+class Answer[Response](NamedTuple):
+    """The response to a read, and the barrier that must pass before it is sent, if any."""
+
+    response: Response
+    barrier: asyncio.Future[Any] | None = None
 
 
 class StateCore:
@@ -110,21 +120,23 @@ class StateCore:
 
     async def read(self, request: state_pb2.ReadRequest, scope: Routing) -> state_pb2.ReadResponse:
         """Return the requested keys that exist."""
-        if (response := self.try_read(request)) is not None:
-            return response
-
-        async def run_locally(shard: HostedShard) -> state_pb2.ReadResponse:
-            return await self._linearizable_read(shard, lambda reader: user_state.read(request, reader), scope)
-
-        return await self._router.route(key_hash(request.user), scope, run_locally, request)
+        user_state.check_read(request)
+        return await self._query(request, partial(user_state.read, request), scope)
 
     async def scan(self, request: state_pb2.ScanRequest, scope: Routing) -> state_pb2.ScanResponse:
         """Return a page of a user's keys."""
-        if (response := self.try_scan(request)) is not None:
-            return response
+        user_state.check_scan(request)
+        return await self._query(request, partial(user_state.scan, request), scope)
 
-        async def run_locally(shard: HostedShard) -> state_pb2.ScanResponse:
-            return await self._linearizable_read(shard, lambda reader: user_state.scan(request, reader), scope)
+    async def _query[Response: (state_pb2.ReadResponse, state_pb2.ScanResponse)](
+        self, request: Query, query: Callable[[Reader], Response], scope: Routing
+    ) -> Response:
+        if request.stale and (stale := self._stale_read(request.user, query)) is not None:
+            return stale
+
+        async def run_locally(shard: HostedShard) -> Response:
+            self.operations[request.user] += 1
+            return await self._linearizable_read(shard, query, scope)
 
         return await self._router.route(key_hash(request.user), scope, run_locally, request)
 
@@ -239,27 +251,28 @@ class StateCore:
         ):
             return None
         try:
-            return self._try_submit(shard, request, is_confirmed=False)
+            outcome = self._try_submit(shard, request)
         except Reroute:
             return None
+        return None if isinstance(outcome, Refuse) else outcome
 
-    def try_read(self, request: state_pb2.ReadRequest) -> state_pb2.ReadResponse | None:
+    def try_read(self, request: state_pb2.ReadRequest) -> Answer[state_pb2.ReadResponse] | None:
         """Read without waiting, or return None if the caller must use `read`."""
         user_state.check_read(request)
-        return self._try_query(request, lambda reader: user_state.read(request, reader))
+        return self._try_query(request, partial(user_state.read, request), accepts_lease=request.accepts_lease)
 
-    def try_scan(self, request: state_pb2.ScanRequest) -> state_pb2.ScanResponse | None:
+    def try_scan(self, request: state_pb2.ScanRequest) -> Answer[state_pb2.ScanResponse] | None:
         """Scan without waiting, or return None if the caller must use `scan`."""
         user_state.check_scan(request)
-        return self._try_query(request, lambda reader: user_state.scan(request, reader))
+        return self._try_query(request, partial(user_state.scan, request))
 
-    def _try_query[Response: (state_pb2.ReadResponse, state_pb2.ScanResponse, state_pb2.DescribeUserResponse)](
-        self, request: state_pb2.ReadRequest | state_pb2.ScanRequest, query: Callable[[Reader], Response]
-    ) -> Response | None:
+    def _try_query[Response: (state_pb2.ReadResponse, state_pb2.ScanResponse)](
+        self, request: Query, query: Callable[[Reader], Response], *, accepts_lease: bool = False
+    ) -> Answer[Response] | None:
         if request.stale and (stale := self._stale_read(request.user, query)) is not None:
-            return stale
+            return Answer(stale)
         shard = self._locate(request.user)
-        if isinstance(shard, Elsewhere) or not shard.may_read() or shard.reader is None:
+        if isinstance(shard, Elsewhere) or not shard.is_serving or shard.reader is None:
             return None
         self.operations[request.user] += 1
         try:
@@ -267,7 +280,9 @@ class StateCore:
                 response = query(shard.reader)
         except Reroute:
             return None
-        return response if shard.may_read() else None
+        if shard.may_read() if accepts_lease else shard.may_read_alone():
+            return Answer(response)
+        return Answer(response, asyncio.ensure_future(shard.barrier()))
 
     async def finish_write(
         self, submitted: Submitted, request: state_pb2.WriteRequest, scope: Routing
@@ -288,7 +303,7 @@ class StateCore:
 
     # Local reads
 
-    def _stale_read[Response: (state_pb2.ReadResponse, state_pb2.ScanResponse, state_pb2.DescribeUserResponse)](
+    def _stale_read[Response: (state_pb2.ReadResponse, state_pb2.ScanResponse)](
         self, user: str, query: Callable[[Reader], Response]
     ) -> Response | None:
         """Read this replica's applied rows and report their age. Returns None if it cannot serve stale reads."""
@@ -300,26 +315,21 @@ class StateCore:
                 response = query(shard.reader)
         except Reroute:
             return None
-        if not isinstance(response, state_pb2.DescribeUserResponse):
-            response.age_s = age_s
+        response.age_s = age_s
         return response
 
     async def _linearizable_read[Result](
         self, shard: HostedShard, query: Callable[[Reader], Result], scope: Routing
     ) -> Result:
-        if shard.may_read() and shard.reader is not None:
-            with _report_corruption(shard):
-                response = query(shard.reader)
-            if shard.may_read():
-                return response
-        await self._barrier(shard, scope)
+        if not shard.may_read_alone():
+            await self._barrier(shard, scope)
         if shard.reader is None:
             raise Reroute(_stopped_error(shard))
         with _report_corruption(shard):
             return query(shard.reader)
 
     async def _barrier(self, shard: HostedShard, scope: Routing) -> None:
-        """Wait until the applied rows are safe for a linearizable read. Raises Reroute or Expired."""
+        """Wait until the shard's replicas confirm that this is their primary. Raises Reroute or Expired."""
         try:
             async with asyncio.timeout_at(scope.deadline_s):
                 await shard.barrier()
@@ -335,7 +345,7 @@ class StateCore:
     async def _write(
         self, shard: HostedShard, request: state_pb2.WriteRequest, scope: Routing
     ) -> state_pb2.WriteResponse:
-        outcome = None if request.user in self._user_queues else self._try_submit(shard, request, is_confirmed=False)
+        outcome = None if request.user in self._user_queues else self._try_submit(shard, request)
         is_repeated = False
         if outcome is None:
             queue = self._user_queues.setdefault(request.user, _UserQueue())
@@ -348,6 +358,9 @@ class StateCore:
                 queue.waiting -= 1
                 if not queue.waiting:
                     del self._user_queues[request.user]
+        if isinstance(outcome, Refuse):
+            await self._barrier(shard, scope)  # Outside the user's queue, so that it delays no other write.
+            raise outcome.error
         if isinstance(outcome, state_pb2.WriteResponse):
             if self._is_below_min_in_sync(shard):
                 await self._wait_applied(self._wait_for_min_in_sync(shard, outcome.version), scope)
@@ -357,19 +370,18 @@ class StateCore:
 
     async def _submit_queued(
         self, queue: _UserQueue, shard: HostedShard, request: state_pb2.WriteRequest, scope: Routing
-    ) -> tuple[Submitted | state_pb2.WriteResponse, bool]:
+    ) -> tuple[Submitted | state_pb2.WriteResponse | Refuse, bool]:
         """Wait for the user's earlier writes, then submit. The flag is True for a duplicate of a pending write."""
         try:
             async with asyncio.timeout_at(scope.deadline_s):
                 async with queue.lock:
-                    return await self._submit_when_ready(shard, request, scope)
+                    return await self._submit_when_ready(shard, request)
         except TimeoutError:
             raise Expired("deadline exceeded while waiting for earlier writes of the same user") from None
 
     async def _submit_when_ready(
-        self, shard: HostedShard, request: state_pb2.WriteRequest, scope: Routing
-    ) -> tuple[Submitted | state_pb2.WriteResponse, bool]:
-        is_confirmed = False
+        self, shard: HostedShard, request: state_pb2.WriteRequest
+    ) -> tuple[Submitted | state_pb2.WriteResponse | Refuse, bool]:
         while True:
             if not shard.is_serving or shard.reader is None:
                 raise Reroute(_stopped_error(shard))
@@ -379,22 +391,18 @@ class StateCore:
                 case AlreadyPending(write):
                     return self._acknowledged(shard, self._submitted[write]), True
                 case WaitFor(writes):
-                    is_confirmed = False
                     await asyncio.wait([self._submitted[write] for write in writes])
-                case Refuse() if not is_confirmed and not shard.may_read():
-                    await self._barrier(shard, scope)
-                    is_confirmed = True
                 case _:
-                    outcome = self._try_submit(shard, request, is_confirmed=is_confirmed)
+                    outcome = self._try_submit(shard, request)
                     if outcome is not None:
                         return outcome, False
 
     def _try_submit(
-        self, shard: HostedShard, request: state_pb2.WriteRequest, *, is_confirmed: bool
-    ) -> Submitted | state_pb2.WriteResponse | None:
+        self, shard: HostedShard, request: state_pb2.WriteRequest
+    ) -> Submitted | state_pb2.WriteResponse | Refuse | None:
         """Evaluate and submit a write in one step. Returns None if it must wait, and raises if it is rejected.
 
-        A rejection reveals applied state, so like a read it needs valid leases or a barrier (`is_confirmed`).
+        A rejection that rests on applied rows is returned instead, if it needs a barrier like a read.
         """
         if shard.reader is None:
             return None
@@ -404,9 +412,9 @@ class StateCore:
             case AlreadyApplied(version):
                 return state_pb2.WriteResponse(version=version, is_repeated=True)
             case Refuse(error):
-                if is_confirmed or shard.may_read():
+                if shard.may_read_alone():
                     raise error
-                return None
+                return verdict
             case AlreadyPending() | WaitFor():
                 return None
             case Accept(_, write):

@@ -103,11 +103,18 @@ class HostedShard(Protocol):
         ...
 
     def may_read(self) -> bool:
-        """Return True if the shard is serving and currently holds all required leases."""
+        """Return True if the shard is serving and holds all required leases. They outlast a pause of the clock."""
         ...
 
-    def barrier(self) -> Awaitable[None]:
-        """Wait until the applied rows are safe for a linearizable read. Raises CoordinatorError on failure."""
+    def may_read_alone(self) -> bool:
+        """Like `may_read`, but return False if there is a replica that could confirm the read."""
+        ...
+
+    def barrier(self) -> Awaitable[object]:
+        """Wait until the replicas confirm that the shard had no other primary at this call. Raises CoordinatorError.
+
+        A read of the applied rows is then linearizable, whether it was made before the call or after the wait.
+        """
         ...
 
     def submit(self, payload: bytes) -> asyncio.Future[int]:

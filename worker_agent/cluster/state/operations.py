@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeAlias
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeAlias
 
 from coordinator.api.v1 import state_pb2
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
@@ -23,8 +24,22 @@ RESPONSE_RESERVE_S = 0.05
 NO_HINT = ShardHint()
 
 Outcome = state_pb2.OperationOutcome
-Started: TypeAlias = Outcome | Submitted | Coroutine[Any, Any, Outcome]
-"""An immediate outcome, a submitted write, or a coroutine that completes the operation."""
+
+
+class Unconfirmed(NamedTuple):
+    """The outcome of a read or scan, which may be sent only if `barrier` passes."""
+
+    outcome: Outcome
+    barrier: asyncio.Future[Any]
+
+    @property
+    def has_passed(self) -> bool:
+        """Whether the outcome may be sent."""
+        return self.barrier.done() and not self.barrier.cancelled() and self.barrier.exception() is None
+
+
+Started: TypeAlias = Outcome | Submitted | Unconfirmed | Coroutine[Any, Any, Outcome]
+"""An immediate outcome, a submitted write, a read that awaits its barrier, or a coroutine that gives the outcome."""
 Request = state_pb2.WriteRequest | state_pb2.ReadRequest | state_pb2.ScanRequest | state_pb2.DescribeUserRequest
 
 
@@ -51,14 +66,14 @@ class Operations:
                         return Outcome(write=written)
                     return written or self._write(None, write, request_scope(write, deadline_s, hint))
                 case "read":
-                    response = self._core.try_read(operation.read)
-                    if response is not None:
-                        return Outcome(read=response)
+                    items = self._core.try_read(operation.read)
+                    if items is not None:
+                        return _after(items.barrier, Outcome(read=items.response))
                     return self._read(operation.read, request_scope(operation.read, deadline_s, hint))
                 case "scan":
                     page = self._core.try_scan(operation.scan)
                     if page is not None:
-                        return Outcome(scan=page)
+                        return _after(page.barrier, Outcome(scan=page.response))
                     return self._scan(operation.scan, request_scope(operation.scan, deadline_s, hint))
                 case _:
                     raise InvalidRequest(
@@ -70,6 +85,20 @@ class Operations:
     async def finish(self, submitted: Submitted, request: state_pb2.WriteRequest, deadline_s: float) -> Outcome:
         """Return the outcome of a write from `start` that has failed or is still pending."""
         return await self._write(submitted, request, request_scope(request, deadline_s))
+
+    async def confirm(self, read: Unconfirmed, operation: state_pb2.Operation, deadline_s: float) -> Outcome:
+        """Return the outcome of a read from `start` once its barrier has passed. If that fails, read again."""
+        with suppress(TimeoutError, CoordinatorError):
+            async with asyncio.timeout_at(deadline_s):
+                await read.barrier
+            return read.outcome
+        return await self.read_again(operation, deadline_s)
+
+    async def read_again(self, operation: state_pb2.Operation, deadline_s: float) -> Outcome:
+        """Route a read or scan whose barrier did not pass. After the deadline, its error says what it waited for."""
+        if operation.HasField("read"):
+            return await self._read(operation.read, request_scope(operation.read, deadline_s))
+        return await self._scan(operation.scan, request_scope(operation.scan, deadline_s))
 
     async def _write(self, submitted: Submitted | None, request: state_pb2.WriteRequest, scope: Routing) -> Outcome:
         try:
@@ -90,6 +119,10 @@ class Operations:
             return Outcome(scan=await self._core.scan(request, scope))
         except CoordinatorError as error:
             return failed(error)
+
+
+def _after(barrier: asyncio.Future[Any] | None, outcome: Outcome) -> Outcome | Unconfirmed:
+    return outcome if barrier is None else Unconfirmed(outcome, barrier)
 
 
 def request_scope(request: Request, deadline_s: float, hint: ShardHint = NO_HINT) -> Routing:

@@ -18,7 +18,7 @@ from coordinator.common.rpc.send_window import SendWindow
 from coordinator.common.runtime.background import BackgroundTasks, ignore_error
 from coordinator.common.runtime.grpc.errors import log_internal_error
 from worker_agent.cluster.state.core import Submitted
-from worker_agent.cluster.state.operations import Operations, Outcome, Started, failed, request_deadline_s
+from worker_agent.cluster.state.operations import Operations, Outcome, Started, Unconfirmed, failed, request_deadline_s
 from worker_agent.cluster.state.routing import ShardHint
 
 IN_FLIGHT_MAX = 10_000
@@ -37,6 +37,8 @@ class Pipeline:
         self._outgoing: SendWindow[state_pb2.NumberedOutcome] = SendWindow()
         self._in_flight = 0
         """Operations received whose response has not been written."""
+        self._unconfirmed_bytes = 0
+        """The size of the responses that wait for their barriers."""
         self._is_receiving = True
         """False once the client has closed its side of the stream."""
         self._is_stopping = False
@@ -73,13 +75,17 @@ class Pipeline:
             async with asyncio.timeout(within_s):
                 await self._closed.wait()
 
+    @property
+    def _is_full(self) -> bool:
+        return self._in_flight >= IN_FLIGHT_MAX or self._outgoing.bytes + self._unconfirmed_bytes >= RESPONSE_BYTES_MAX
+
     async def _read(self, requests: AsyncIterator[state_pb2.PipelineRequest]) -> None:
         try:
             async for request in requests:
                 self._outgoing.note_read(request.part)
                 received_at_s = asyncio.get_running_loop().time()
                 for numbered in request.operations:
-                    while self._in_flight >= IN_FLIGHT_MAX or self._outgoing.bytes >= RESPONSE_BYTES_MAX:
+                    while self._is_full:
                         await self._written.wait()
                     await self._operations.admission.wait_for_slice()
                     self._begin(numbered, received_at_s)
@@ -114,6 +120,8 @@ class Pipeline:
                 started = _internal_error(error)
         if isinstance(started, Outcome):
             self._respond(numbered.number, started)
+        elif isinstance(started, Unconfirmed):
+            self._respond_when_confirmed(numbered, deadline_s, started)
         elif isinstance(started, asyncio.Future):
             self._respond_when_done(numbered, deadline_s, started)
         else:
@@ -135,6 +143,24 @@ class Pipeline:
 
         timer = asyncio.get_running_loop().call_at(deadline_s, on_done)
         submitted.add_done_callback(on_done)
+
+    def _respond_when_confirmed(
+        self, numbered: state_pb2.NumberedOperation, deadline_s: float, read: Unconfirmed
+    ) -> None:
+        """Respond to a read when its barrier passes. If that fails or the deadline comes first, read again."""
+        size_bytes = read.outcome.ByteSize()
+        self._unconfirmed_bytes += size_bytes
+
+        def on_done(_: object) -> None:
+            timer.cancel()
+            self._unconfirmed_bytes -= size_bytes
+            if read.has_passed:
+                self._respond(numbered.number, read.outcome)
+            else:
+                self._run_slow(numbered.number, self._operations.read_again(numbered.operation, deadline_s))
+
+        timer = asyncio.get_running_loop().call_at(deadline_s, read.barrier.cancel)
+        read.barrier.add_done_callback(on_done)
 
     def _run_slow(self, number: int, coroutine: Coroutine[Any, Any, Outcome]) -> None:
         if self._outgoing.is_over:

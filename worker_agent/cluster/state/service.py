@@ -42,6 +42,7 @@ from worker_agent.cluster.state.operations import (
     Outcome,
     Request,
     Started,
+    Unconfirmed,
     failed,
     request_deadline_s,
     request_scope,
@@ -121,6 +122,8 @@ class StateService(state_pb2_grpc.StateServiceServicer):
             started = self._operations.start(operation, deadline_s, ShardHint(shard_id, epoch))
             if isinstance(started, asyncio.Future):
                 started = self._operations.finish(started, operation.write, deadline_s)
+            elif isinstance(started, Unconfirmed):
+                started = self._operations.confirm(started, operation, deadline_s)
             answer = response_of(started if isinstance(started, Outcome) else await started)
             if isinstance(answer, CoordinatorError):
                 raise answer
@@ -207,9 +210,17 @@ class StateService(state_pb2_grpc.StateServiceServicer):
         }
         try:
             submitted = {index: result for index, result in enumerate(started) if isinstance(result, asyncio.Future)}
-            if submitted:
-                await asyncio.wait(submitted.values(), timeout=deadline_s - asyncio.get_running_loop().time())
+            reads = {index: result for index, result in enumerate(started) if isinstance(result, Unconfirmed)}
+            pending = [*submitted.values(), *(read.barrier for read in reads.values())]
+            if pending:
+                await asyncio.wait(pending, timeout=deadline_s - asyncio.get_running_loop().time())
             outcomes: dict[int, Outcome] = {}
+            for index, read in reads.items():
+                if read.has_passed:
+                    outcomes[index] = read.outcome
+                else:
+                    confirm = self._operations.confirm(read, request.operations[index], deadline_s)
+                    tasks[index] = asyncio.ensure_future(confirm)
             for index, result in submitted.items():
                 if result.done() and result.exception() is None:
                     outcomes[index] = Outcome(write=state_pb2.WriteResponse(version=result.result()))
@@ -272,7 +283,8 @@ class StateService(state_pb2_grpc.StateServiceServicer):
             await self.core.admission.wait_for_slice(request_bytes)
             is_full = read_bytes >= EXECUTE_BYTES_MAX and operation.WhichOneof("operation") in ("read", "scan")
             result = _response_full() if is_full else operations.start(operation, deadline_s)
-            read_bytes += result.ByteSize() if isinstance(result, Outcome) else 0
+            outcome = result.outcome if isinstance(result, Unconfirmed) else result
+            read_bytes += outcome.ByteSize() if isinstance(outcome, Outcome) else 0
             started.append(result)
         return started
 

@@ -99,7 +99,8 @@ class CacheVersions:
 
     async def _read_row(self, user: str, key: str, grant: bytes) -> Item:
         response = await self._cluster.internal.send_state(
-            ReadRequest(user=user, keys=[key], include_hidden=True, grant=grant)
+            # A round trip to the replicas for every hit would cost more than many a load.
+            ReadRequest(user=user, keys=[key], include_hidden=True, grant=grant, accepts_lease=True)
         )
         return next(iter(response.items), Item())
 

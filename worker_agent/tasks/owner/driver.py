@@ -49,10 +49,10 @@ class Storage(Protocol):
         """Write rows atomically, after all that were submitted earlier. The future is done once they are durable."""
 
     def may_read(self) -> bool:
-        """Return whether the shard is known to have no other primary."""
+        """Return whether the shard's leases say that it has no other primary."""
 
     def barrier(self) -> Awaitable[object]:
-        """Return once it is known that the shard had no other primary at the time of this call."""
+        """Return once the replicas confirm that the shard had no other primary at the time of this call."""
 
     def pending_writes(self, user: str) -> Sequence[asyncio.Future[Any]]:
         """Return the writes to a user's state that are not applied yet."""
@@ -166,8 +166,12 @@ class Driver:
                 self._end_tick()
             self._request_tick()
 
-    async def ask[T](self, tenant: Tenant, event: Callable[[], T], *, is_change: bool = False) -> T:
+    async def ask[T](
+        self, tenant: Tenant, event: Callable[[], T], *, is_change: bool = False, accepts_lease: bool = False
+    ) -> T:
         """Like `apply`, but return or raise only once all changes that the result depends on are durable.
+
+        A read or a refusal also waits for the shard's replicas to confirm this owner, unless it `accepts_lease`.
 
         Raises:
             NotPrimary: The owner was discarded. For a change that may have been stored, OutcomeUnknown.
@@ -180,7 +184,7 @@ class Driver:
         except CoordinatorError:
             await self.settle(tenant)  # A refusal, too, may rest on a change that is not durable.
             raise
-        await self.settle(tenant, is_change=is_change)
+        await self.settle(tenant, is_change=is_change, accepts_lease=accepts_lease)
         return result
 
     def in_groups(self, tenants: Iterator[Tenant], size: int) -> Iterator[list[Tenant]]:
@@ -188,7 +192,7 @@ class Driver:
         while group := self.apply(lambda: list(islice(tenants, size))):
             yield group
 
-    def settle(self, tenant: Tenant, *, is_change: bool = False) -> asyncio.Future[None]:
+    def settle(self, tenant: Tenant, *, is_change: bool = False, accepts_lease: bool = False) -> asyncio.Future[None]:
         """Return a future that is done once a tenant's changes so far are durable. It fails like `ask`."""
         answer: asyncio.Future[None] = self._loop.create_future()
         tenure = self._tenure_of.get(tenant.shard)
@@ -197,6 +201,8 @@ class Driver:
             return answer
         tenure.answers[answer] = is_change
         tenant.later(self._answer, tenure, answer)
+        if not (is_change or accepts_lease):
+            tenant.batch.needs_confirmation = True
         self._request_tick()
         return answer
 
@@ -300,8 +306,11 @@ class Driver:
             others = storage.pending_writes(tenant.name) if batch.awaits_state else ()
             if batch.rows or batch.state_writes:
                 durable = storage.submit(tenant.name, batch.rows, batch.state_writes)
-            elif others or not storage.may_read():
+            elif batch.needs_confirmation or not storage.may_read():
                 durable = asyncio.ensure_future(storage.barrier())
+            elif others:
+                durable = self._loop.create_future()
+                durable.set_result(None)
             else:
                 return True
         except Exception as error:

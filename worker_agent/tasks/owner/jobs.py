@@ -132,7 +132,7 @@ class Jobs:
         destination = outbox.destination(tenant, job.key_hash)
         # An erasure drops the destination. A later outbox message creates another, which has its own job.
         while destination is not None and outbox.destination(tenant, job.key_hash) is destination:
-            page = await self._driver.ask(tenant, partial(outbox.next_page, tenant, job.key_hash))
+            page = await self._driver.ask(tenant, partial(outbox.next_page, tenant, job.key_hash), accepts_lease=True)
             if not page:
                 return
             try:

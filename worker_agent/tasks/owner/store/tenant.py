@@ -83,6 +83,8 @@ class RowBatch:
     effects: list[Callable[[], object]] = field(default_factory=list)
     awaits_state: bool = False
     """Whether completion must also wait for the user's other pending state writes."""
+    needs_confirmation: bool = False
+    """Whether a caller's read waits for this batch. If it has no rows, the shard's leases are then not enough."""
     is_complete: bool = False
 
 

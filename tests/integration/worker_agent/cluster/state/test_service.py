@@ -30,7 +30,7 @@ from tests.support.fakes.state import FakeHost, FakeShard, FakeWorker, Rows, fak
 from tests.support.waiting import WAIT_S
 from worker_agent.cluster.state import routing
 from worker_agent.cluster.state.interface import Elsewhere, NodeAddress
-from worker_agent.cluster.state.operations import NO_HINT, Operations
+from worker_agent.cluster.state.operations import NO_HINT, Operations, Unconfirmed
 from worker_agent.cluster.state.pipeline import Pipeline
 from worker_agent.cluster.state.routing import Routing, ShardHint, parse_shard_hint
 from worker_agent.cluster.storage.interface import StateItem, StoreFull
@@ -75,35 +75,52 @@ async def until(condition: object) -> None:
 # Reading
 
 
-async def test_read_with_a_lease_is_answered_locally() -> None:
-    """While the leases hold a read is answered from applied rows, at once."""
+async def test_an_only_copy_answers_a_read_under_its_lease() -> None:
     async with one_worker() as (shard, worker):
+        shard.in_sync_count = 1
         assert (await worker.core.write(put("a", b"1"), scope())).version == 1
         response = await worker.core.read(get("b", "a"), scope())
         assert [(item.key, item.value, item.version) for item in response.items] == [("a", b"1", 1)]
         assert shard.barriers == 0
-
-
-async def test_read_without_a_lease_waits_for_a_barrier() -> None:
-    """Without a lease nothing is told before the replicas have confirmed; what is told then is what is applied then."""
-    async with one_worker() as (shard, worker):
         shard.has_lease = False
+        await worker.core.read(get("a"), scope())
+        assert shard.barriers == 1
+
+
+async def test_read_waits_for_a_barrier_despite_its_leases() -> None:
+    """Nothing is told before the replicas have confirmed, and writes go on meanwhile."""
+    async with one_worker() as (shard, worker):
         shard.barrier_gate.clear()
         reading = asyncio.create_task(worker.core.read(get("a"), scope()))
         await until(lambda: shard.barriers == 1)
-        assert not reading.done()
         await worker.core.write(put("a", b"new"), scope())
+        assert not reading.done()
         shard.barrier_gate.set()
         assert [item.value for item in (await reading).items] == [b"new"]
 
 
-async def test_lease_expiring_during_a_read_forces_a_barrier() -> None:
-    """The lease is asked for again before the answer: one that ran out meanwhile sends the read behind a barrier."""
+async def test_a_read_whose_barrier_fails_is_read_again() -> None:
+    """The fast path reads first and confirms afterwards, so it must discard what it has read."""
     async with one_worker() as (shard, worker):
-        answers = iter([True, False, True, False])
-        shard.may_read = lambda: next(answers)  # type: ignore[method-assign]
-        await worker.core.read(get("a"), scope())
-        assert shard.barriers == 1
+        operations, operation = Operations(worker.core), state_pb2.Operation(read=get("a"))
+        shard.barrier_error = NotPrimary("it was replaced")
+        started = operations.start(operation, scope().deadline_s)
+        assert isinstance(started, Unconfirmed)
+        await asyncio.wait([started.barrier])
+        shard.barrier_error = None
+        shard.rows.apply(shard_payload("a", b"new"))
+        outcome = await operations.confirm(started, operation, scope().deadline_s)
+        assert [item.value for item in outcome.read.items] == [b"new"]
+
+
+@pytest.mark.parametrize("option", ["stale", "accepts_lease"])
+async def test_some_reads_stay_local(option: str) -> None:
+    async with one_worker() as (_, worker):
+        request = get("a")
+        setattr(request, option, True)
+        answer = worker.core.try_read(request)
+        assert answer is not None
+        assert answer.barrier is None
 
 
 async def test_stale_read_reports_its_maximum_age() -> None:
@@ -170,21 +187,18 @@ async def test_corruption_is_answered_by_another_copy() -> None:
         assert list((await one.core.read(get("good"), scope())).items) == []
 
 
-async def test_conflict_response_needs_a_lease_like_a_read() -> None:
-    """A conflict tells what is applied, so without a lease it too waits for the replicas' word, and is evaluated
-    anew."""
+async def test_a_conflict_is_confirmed_like_a_read() -> None:
+    """It tells what is applied. The user's other writes do not wait with it."""
     async with one_worker() as (shard, worker):
         await worker.core.write(put("a"), scope())
-        shard.has_lease = False
         shard.barrier_gate.clear()
-        writing = asyncio.create_task(worker.core.write(put("a", b"2", expected=2), scope()))
+        writing = asyncio.create_task(worker.core.write(put("a", b"2", expected=9), scope()))
         await until(lambda: shard.barriers == 1)
-        shard.rows.apply(shard_payload("a", b"other"))
+        assert (await worker.core.write(put("b"), scope())).version == 2
+        assert not writing.done()
         shard.barrier_gate.set()
-        assert (await writing).version == 3
         with pytest.raises(VersionConflict):
-            await worker.core.write(put("a", expected=9), scope())
-        assert shard.barriers == 2
+            await writing
 
 
 def shard_payload(key: str, value: bytes) -> bytes:
@@ -300,6 +314,7 @@ async def test_deadline_errors_distinguish_definite_from_indefinite() -> None:
             await worker.core.write(put("b"), scope(SOON_S))
         # What was submitted and given up is evaluated against all the same.
         shard.is_serving = shard.has_lease = True
+        shard.barrier_gate.set()
         shard.apply_next()
         assert (await worker.core.read(get("a"), scope())).items[0].version == 1
         assert shard.rows.sequence == 1

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.v1 import replication_pb2
+from coordinator.common.model import Monotonic
 from coordinator.common.model.errors import CorruptData, NotPrimary, Overloaded
 from tests.sim.replica.store import SimStore
 from tests.support.drivers.replica import SHARD, TIMES, Cluster, Node
@@ -194,12 +195,38 @@ def test_an_answer_from_a_broken_stream_does_not_reconnect_it(answer: str) -> No
 # Reads
 
 
-def test_a_read_under_valid_leases_is_confirmed_at_once() -> None:
+def test_a_read_waits_for_every_replica_even_under_valid_leases() -> None:
+    cluster = Cluster("w1", "w2", "w3")
+    primary = cluster.form("w1", "w2", "w3")
+    write(cluster, primary, range(2))
+    cluster.cut("w1", "w3")
+    primary.feed(Barrier(9))
+    cluster.pass_time(0.1)
+    assert primary.replica.may_read(cluster.now)
+    assert 9 not in primary.settled
+    cluster.repair("w1", "w3")
+    cluster.pass_time(0.5)
+    assert primary.settled[9].sequence == 2
+
+
+def test_reads_that_wait_together_share_one_message() -> None:
     cluster = Cluster("w1", "w2")
     primary = cluster.form("w1", "w2")
-    write(cluster, primary, range(2))
-    primary.feed(Barrier(9))
-    assert primary.settled[9].sequence == 2
+    cluster.now = Monotonic(cluster.now + 0.001)
+    for token in range(1, 10):
+        primary.replica.take(cluster.now, Barrier(token))
+    primary.feed(Barrier(10))
+    assert [message.WhichOneof("message") for _, _, message in cluster.deliver()] == ["append", "acknowledge"]
+    assert [primary.settled[token].error for token in range(1, 11)] == [None] * 10
+
+
+def test_an_only_copy_reads_under_its_session_lease() -> None:
+    cluster = Cluster("w1")
+    primary = cluster.form("w1")
+    primary.feed(Barrier(1))
+    primary.has_session = False
+    primary.feed(Barrier(2))
+    assert primary.settled.keys() == {1}
 
 
 def test_a_primary_confirms_no_read_before_it_serves() -> None:
