@@ -16,27 +16,28 @@ from worker_agent.runtime.unawaited import label_of
 
 
 def describe_leftovers(tasks: Iterable[asyncio.Task[Any]]) -> list[str]:
-    """Return a warning for each function that is still run by the tasks that the current handler has started."""
+    """Return a message for each function that is still run by the tasks that the current handler has started."""
     running = [task for task in tasks if not task.done() and not task.cancelling()]
-    warnings = {_describe(task.get_coro()) for task in running}
-    return sorted(filter(None, warnings))
+    messages = {_describe(task.get_coro()) for task in running}
+    return sorted(filter(None, messages))
 
 
 def _describe(coroutine: Any) -> str:
     code = getattr(coroutine, "cr_code", None)
     label = label_of(coroutine)
     if label:
-        return _warning(label, child="TASK")
+        return _message(label, child="TASK")
     if code is asyncio.to_thread.__code__:
-        return _warning("asyncio.to_thread", child="TASK")
+        return _message("asyncio.to_thread", child="TASK")
     if code and AppCode(handler_package.get()).includes(code.co_filename):
         place = f"{os.path.basename(code.co_filename)}:{code.co_firstlineno}"
-        return _warning(f"{code.co_name} ({place})", child=code.co_name)
+        return _message(f"{code.co_name} ({place})", child=code.co_name)
     return ""
 
 
-def _warning(function: str, *, child: str) -> str:
+def _message(function: str, *, child: str) -> str:
     return (
         f"the handler returned while an asyncio task was still running {function}, whose work may be lost; await it, "
-        f"or declare the work with @app.task and start it as a child task: await ctx.submit({child}, {{...}})"
+        "cancel it, or declare the work with @app.task and start it as a child task: "
+        f"await ctx.submit({child}, {{...}})"
     )

@@ -11,7 +11,8 @@ from inspect import iscoroutinefunction
 from typing import Any
 from weakref import WeakValueDictionary
 
-from coordinator.common.model.errors import QuotaTooSmall
+from coordinator.common.model.errors import InvalidRequest, QuotaTooSmall
+from coordinator.common.model.formatting import format_names
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.fleet.tasks.losses import refuses_losses
@@ -54,7 +55,6 @@ from worker_agent.runtime.replay.timeouts import track_timeouts
 from worker_agent.runtime.resources import Resources
 from worker_agent.runtime.thread_context import carry_context
 from worker_agent.runtime.tracing import FIRST_SPAN_VALUE, attempt_span
-from worker_agent.runtime.unawaited import made_calls, refuse_unawaited
 from worker_agent.runtime.values.blobs import TaskBlobs, store_changes
 from worker_agent.runtime.values.payloads import encode
 from worker_agent.runtime.workspace.copies import Copies
@@ -206,9 +206,7 @@ class Runner:
         self._contexts[asyncio.current_task()] = context
         tracing = ExitStack() if "opentelemetry.trace" in sys.modules else None
         handler_package.set(str(getattr(handler.function, "__module__", "")).partition(".")[0])
-        is_development = self._resources.settings.is_development
-        refuses_losses.set(is_development)
-        made_calls.set([] if is_development else None)
+        refuses_losses.set(replay.is_strict)
         owner = ChargedAttempt(self._refuses_unattributed, context, meter)
         started_tasks: set[asyncio.Task[Any]] = set()
         attempt_tasks.set(started_tasks)
@@ -288,16 +286,28 @@ class Runner:
             replay.branches.raise_if_unwound()
             replay.waits.close()
             replay.check()
-            if started_tasks:  # Only now. After a failure or a suspension, the next attempt starts them again.
-                for message in describe_leftovers(started_tasks):
-                    self._warn(message)
-            if is_development:
-                refuse_unawaited(started_tasks)
-            text = handler.encode_result(result)
+            try:
+                replay.unstarted.refuse_any(started_tasks)
+                if started_tasks:  # Only now. After a failure or a suspension, the next attempt starts them again.
+                    self._check_leftovers(started_tasks, replay)
+                text = handler.encode_result(result)
+            except InvalidRequest as error:
+                if replay.journal.finished_effects:
+                    names = [repr(name) for name in replay.journal.finished_effects]
+                    error.add_note(f"(these steps have already run: {format_names(names)})")
+                raise
             text = await store_value(blobs, text, PAYLOAD_INLINE_BYTES_MAX)
             await store_changes(runtime, replay.changes)
             await replay.finish()
             return text, replay.changes
+
+    def _check_leftovers(self, started_tasks: set[asyncio.Task[Any]], replay: Replay) -> None:
+        """Refuse the handler's own unfinished asyncio tasks. One that a step has started may serve a shared client."""
+        own = describe_leftovers(replay.branches.tasks)
+        if own and replay.is_strict:
+            raise InvalidRequest(own[0])
+        for message in describe_leftovers(started_tasks):
+            self._warn(message)
 
     def handle_timeout(self, task: object) -> tuple[float, str]:
         """Decide whether the timed-out attempt in an asyncio task gets more time for a running step.

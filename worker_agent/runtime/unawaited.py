@@ -3,8 +3,9 @@
 A coroutine is always true, so `if ctx.wait_for("approval"):` would go on without an approval. Python's coroutines
 cannot be subclassed, so the methods of `ctx` return a proxy that refuses to be tested.
 
-No object can refuse `is not None`, or being dropped. So `AppTester` and `clusterctl dev` also collect a handler's
-calls, and fail it if it returns without having started one of them.
+No object can refuse `is not None`, or being dropped. So an attempt also keeps the calls that have not started. One that
+the handler has dropped fails the task before its next effect or commit. One that it still holds may be awaited later,
+and fails the task only when the handler returns.
 
 Frameworks use `inspect` to decide whether to await a callback or its result. So the proxies of a method and of its
 coroutine both report the class and the attributes of what they stand for.
@@ -18,12 +19,50 @@ from collections.abc import Callable, Coroutine, Generator, Iterable
 from contextvars import ContextVar
 from functools import update_wrapper
 from types import CoroutineType, FunctionType, MethodType
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from coordinator.common.model.errors import InvalidRequest
 
-made_calls = ContextVar["list[_Call] | None"]("made_calls", default=None)
-"""The coroutines that `must_be_awaited` methods have returned in this attempt, or None if they are not collected."""
+
+class _Origin(NamedTuple):
+    """How a call was made."""
+
+    label: str
+    is_in_thread: bool
+
+
+class UnstartedCalls:
+    """The coroutines that `must_be_awaited` methods have returned in one attempt, and that have not been started."""
+
+    def __init__(self) -> None:
+        self.origins: dict[Coroutine[Any, Any, Any], _Origin] = {}
+        self.dropped: list[Coroutine[Any, Any, Any]] = []
+        """Those to which the handler no longer refers."""
+
+    def explain_dropped(self) -> InvalidRequest:
+        """Return the error for `dropped`."""
+        return self._explain(self.dropped)
+
+    def refuse_any(self, running: Iterable[asyncio.Task[Any]]) -> None:
+        """Raise InvalidRequest if there is such a call, unless a `running` task is about to start it."""
+        if not self.origins:
+            return
+        calls = [task.get_coro() for task in running]
+        scheduled = {call._coroutine for call in calls if isinstance(call, _Call)}
+        forgotten = [coroutine for coroutine in self.origins if coroutine not in scheduled]
+        if forgotten:
+            raise self._explain(forgotten)
+
+    def _explain(self, forgotten: list[Coroutine[Any, Any, Any]]) -> InvalidRequest:
+        for coroutine in forgotten:
+            coroutine.close()  # Otherwise Python would also warn that it was never awaited.
+        label, is_in_thread = self.origins[forgotten[0]]
+        advice = f"{_advice(label, is_in_thread=is_in_thread)}, or call its `close()` to drop it on purpose"
+        return InvalidRequest(f"{label}(...) was never awaited, so it did nothing; {advice}")
+
+
+unstarted_calls = ContextVar[UnstartedCalls | None]("unstarted_calls", default=None)
+"""Those of the current attempt, or None if they are not collected."""
 
 
 def must_be_awaited[Class: type](owner: str) -> Callable[[Class], Class]:
@@ -47,20 +86,6 @@ def must_be_awaited[Class: type](owner: str) -> Callable[[Class], Class]:
 def label_of(coroutine: object) -> str:
     """Return the name of the `must_be_awaited` method that has returned a coroutine, such as "ctx.step", or ""."""
     return coroutine._label if isinstance(coroutine, _Call) else ""
-
-
-def refuse_unawaited(running: Iterable[asyncio.Task[Any]]) -> None:
-    """Raise InvalidRequest if one of `made_calls` has not started, unless a `running` task is about to start it."""
-    scheduled = {task.get_coro() for task in running}
-    unstarted = [call for call in made_calls.get() or () if inspect.getcoroutinestate(call) == inspect.CORO_CREATED]
-    forgotten = [call for call in unstarted if call not in scheduled]
-    for call in forgotten:
-        call.close()  # Otherwise Python would also warn that it was never awaited.
-    if forgotten:
-        label = label_of(forgotten[0])
-        correction = _advice(label, is_in_thread=forgotten[0].is_from_thread)
-        advice = f"{correction}, or call its `close()` to drop it on purpose"
-        raise InvalidRequest(f"{label}(...) was never awaited, so it did nothing; {advice}")
 
 
 def _is_in_thread() -> bool:
@@ -97,12 +122,7 @@ class _Method:
         return self._function if instance is None else MethodType(self, instance)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> _Call:
-        call = _Call(self._function(*args, **kwargs), self._label)
-        calls = made_calls.get()
-        if calls is not None:
-            call.is_from_thread = _is_in_thread()
-            calls.append(call)
-        return call
+        return _Call(self._function(*args, **kwargs), self._label, unstarted_calls.get() or UnstartedCalls())
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._function, name)
@@ -112,12 +132,16 @@ class _Call(Coroutine[Any, Any, Any]):
     """A proxy for a coroutine, which raises InvalidRequest if it is tested for truth or compared with a value."""
 
     __class__ = CoroutineType  # type: ignore[assignment]
-    is_from_thread = False
-    """Whether the method was called in a thread without an event loop. It is set only for calls in `made_calls`."""
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], label: str) -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], label: str, unstarted: UnstartedCalls) -> None:
         self._coroutine = coroutine
         self._label = label
+        self._unstarted = unstarted
+        unstarted.origins[coroutine] = _Origin(label, _is_in_thread())
+
+    def __del__(self) -> None:
+        if self._coroutine in self._unstarted.origins:
+            self._unstarted.dropped.append(self._coroutine)
 
     def __bool__(self) -> NoReturn:
         self._refuse("tested for truth")
@@ -131,20 +155,24 @@ class _Call(Coroutine[Any, Any, Any]):
     __hash__ = object.__hash__
 
     def _refuse(self, action: str) -> NoReturn:
-        self._coroutine.close()  # Otherwise Python would also warn that it was never awaited.
+        self.close()  # Otherwise Python would also warn that it was never awaited.
         advice = _advice(self._label, is_in_thread=_is_in_thread())
         raise InvalidRequest(f"{self._label}(...) was {action} without being awaited; {advice}")
 
     def __await__(self) -> Generator[Any, None, Any]:
+        self._unstarted.origins.pop(self._coroutine, None)
         return self._coroutine.__await__()
 
     def send(self, value: Any, /) -> Any:
+        self._unstarted.origins.pop(self._coroutine, None)
         return self._coroutine.send(value)
 
     def throw(self, *error: Any) -> Any:
+        self._unstarted.origins.pop(self._coroutine, None)
         return self._coroutine.throw(*error)
 
     def close(self) -> None:
+        self._unstarted.origins.pop(self._coroutine, None)
         self._coroutine.close()
 
     def __getattr__(self, name: str) -> Any:

@@ -1,7 +1,6 @@
 """Report *losses*: data that JSON encoding drops silently, such as a time zone or a model's private attribute.
 
-A loss is an error in `AppTester` and `clusterctl dev`. Elsewhere it is a warning, because the reader may not need the
-part, and because a task that waits across an upgrade must go on.
+A loss is an error. It is only a warning in a task from before cluster version 3, which must go on after the upgrade.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ from zoneinfo import ZoneInfo
 
 from coordinator.fleet.tasks.unset_fields import holds_default, inner_values, is_model
 
-refuses_losses = ContextVar("refuses_losses", default=False)
+refuses_losses = ContextVar("refuses_losses", default=True)
 """Whether data that JSON encoding would drop raises ValueError instead of a warning."""
 _SIMPLE = (NoneType, str, bytes, int, float, Decimal, date, time, timedelta, UUID, PurePath, Enum)
 
 
 def report_losses(value: object, *, of_hidden_values: bool = False) -> None:
-    """Warn about data that JSON would drop at any depth of a value, or raise ValueError if `refuses_losses` is set.
+    """Raise ValueError for data that JSON would drop at any depth of a value, or warn without `refuses_losses`.
 
     Args:
         of_hidden_values: Report the excluded fields and private attributes of models too, and not only time zones.

@@ -74,6 +74,11 @@ class Invocation(NamedTuple):
     cluster_version: int = CLUSTER_VERSION
     """The cluster version when the task was accepted. The task keeps the rules of that version."""
 
+    @property
+    def is_strict(self) -> bool:
+        """Whether a mistake that could give a wrong result is an error. A task from before version 3 must go on."""
+        return self.cluster_version >= 3
+
 
 @dataclass(frozen=True)
 class Submission:

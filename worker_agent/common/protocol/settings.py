@@ -30,7 +30,7 @@ class SdkSettings:
     sandbox: SandboxSettings
     hash_seed: int
     is_development: bool = False
-    """Whether the app runs in `AppTester` or `clusterctl dev`, which are stricter about its mistakes."""
+    """Whether the app runs in `AppTester` or `clusterctl dev`, which warn about writes that could conflict."""
 
     @classmethod
     def from_config(cls, config: ClusterConfig, directory: Path, *, is_development: bool = False) -> Self:

@@ -1,9 +1,9 @@
 """Find a tool's changes to the attributes that snapshot.py leaves out.
 
 They may be an agent's data or a client's inner state, and only the author can tell. So the check is limited to the
-app's own classes. In `AppTester` and `clusterctl dev`, any such change fails the task at once. In production, only a
-change to a public attribute does, and only in a replay, which is when it is lost. Private attributes are not even
-copied there: a client may keep a large cache in one, or renew a token that never expired during development.
+app's own classes, and any such change fails the task at once.
+
+A task from before cluster version 3 is only checked for public attributes, and fails only in the replay that lacks one.
 """
 
 from __future__ import annotations

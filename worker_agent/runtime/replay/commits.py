@@ -14,7 +14,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from typing import NoReturn
 
 from coordinator.fleet.tasks.entry_details import compact_json
 from worker_agent.common.protocol.requests import Changes, Runtime
@@ -33,6 +34,7 @@ from worker_agent.runtime.replay.state.branch_writes import BranchWrites
 from worker_agent.runtime.replay.state.seen import SeenValues
 from worker_agent.runtime.replay.values import RecordedValues
 from worker_agent.runtime.replay.writer import JournalWriter
+from worker_agent.runtime.unawaited import UnstartedCalls
 from worker_agent.runtime.values.blobs import store_changes
 
 
@@ -56,6 +58,8 @@ class Commits:
         files: StepFiles,
         seen: SeenValues,
         conflicts: Conflicts,
+        unstarted: UnstartedCalls,
+        fail: Callable[[Exception], Awaitable[NoReturn]],
         mute_logs: Callable[[bool], None],
         verifies_reads: bool,
     ) -> None:
@@ -64,6 +68,7 @@ class Commits:
         self.passed = 0
         """The number of commit points that this attempt has made or replayed."""
         self.seen = seen
+        self.unstarted = unstarted
         self.branch_writes = BranchWrites()
         self.has_open_take = False
         """Whether `ctx.take_pending` has been called since the last commit point."""
@@ -80,6 +85,7 @@ class Commits:
         self._scopes = scopes
         self._values = values
         self._writer = writer
+        self._fail = fail
         self._mute_logs = mute_logs
         self._verifies_reads = verifies_reads
 
@@ -167,6 +173,8 @@ class Commits:
 
         Other branches may make further changes whenever this suspends, so the caller has to ask again.
         """
+        if self.unstarted.dropped:
+            await self.refuse_dropped_call()
         if self.in_flight:
             await self.until_answered()
             return True
@@ -179,6 +187,10 @@ class Commits:
             or await self.verify_reads(transaction)
             or await self._writer.store_large()
         )
+
+    async def refuse_dropped_call(self) -> NoReturn:
+        """Fail the task, because the handler has dropped a call of `ctx` that it has not awaited."""
+        await self._fail(self.unstarted.explain_dropped())
 
     async def verify_reads(self, transaction: int = 0) -> bool:
         """Check that the keys to be written still have the values that were read.

@@ -84,7 +84,7 @@ async def test_code_outside_an_attempt_has_no_context() -> None:
         return text
 
     async with AppTester(app, replay=False) as tester:
-        with pytest.warns(RuntimeWarning, match="still running"):
+        with pytest.raises(InvalidRequest, match="still running"):
             await tester.run("leave", user="ann")
         ended.set()
         with pytest.raises(InvalidRequest, match="outside a running task"):

@@ -26,7 +26,7 @@ from pydantic import (
 from coordinator.client import InvalidArguments, InvalidRequest
 from coordinator.fleet.tasks import payloads
 from coordinator.fleet.tasks.losses import refuses_losses
-from tests.unit.worker_agent.sdk.test_replay import crash_once, retried, run, serve
+from tests.unit.worker_agent.sdk.test_replay import crash_once, from_before_upgrade, retried, run, serve
 from tests.unit.worker_agent.sdk.test_step_values import returning
 from worker_agent import App, Context, Step
 from worker_agent.runtime.values.payloads import ResultType, task_result_decoder
@@ -395,8 +395,14 @@ async def test_a_result_that_is_read_as_text_may_have_any_zone() -> None:
     assert await run(serve(handler)) == {"start": "2026-03-28T09:00:00+01:00"}
 
 
-async def test_a_lost_zone_is_a_warning_outside_development() -> None:
+def test_a_client_refuses_a_lost_zone() -> None:
+    with pytest.raises(ValueError, match="Europe/Oslo keeps only its offset"):
+        payloads.arguments_to_json({"start": BEFORE_SUMMER})
+
+
+async def test_a_lost_zone_is_a_warning_in_a_task_from_before_the_upgrade() -> None:
     """The JSON is what it has always been."""
+    refuses_losses.set(False)
     with pytest.warns(RuntimeWarning, match="Europe/Oslo keeps only its offset"):
         text = payloads.arguments_to_json({"start": BEFORE_SUMMER})
     assert text == '{"start":"2026-03-28T09:00:00+01:00"}'
@@ -469,8 +475,10 @@ async def test_an_argument_does_not_lose_a_hidden_value_silently(value: Any, pro
 
     with pytest.raises(InvalidRequest, match=problem):
         await run(serve(handler))
-    with pytest.warns(RuntimeWarning, match=problem):
+    with pytest.raises(ValueError, match=problem):
         payloads.arguments_to_json({"value": value})
+    with pytest.warns(RuntimeWarning, match=problem):
+        await run(from_before_upgrade(serve(handler)))
 
 
 async def test_hidden_values_pass_if_the_task_gets_the_same_ones() -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -10,7 +11,7 @@ import anyio
 import pytest
 
 from coordinator.common.model.errors import InvalidRequest
-from tests.unit.worker_agent.sdk.test_replay import Crash, run, serve
+from tests.unit.worker_agent.sdk.test_replay import Crash, from_before_upgrade, run, serve
 from worker_agent import Context, Step
 
 CALLS: dict[str, Callable[[Any], Any]] = {
@@ -52,7 +53,7 @@ async def test_a_call_cannot_be_compared_with_a_value() -> None:
 
 
 @pytest.mark.parametrize("name", CALLS)
-async def test_a_call_that_was_never_started_fails_the_task_in_development(name: str) -> None:
+async def test_a_call_that_was_never_started_fails_the_task(name: str) -> None:
     """Its changes are not committed."""
 
     async def handler(ctx: Context) -> None:
@@ -65,12 +66,72 @@ async def test_a_call_that_was_never_started_fails_the_task_in_development(name:
     assert not tester.state["ann"]
 
 
+AFTERWARDS: dict[str, Callable[[Any, list[str]], Any]] = {
+    "step": lambda ctx, paid: ctx.step("pay", paid.append, "paid"),
+    "child": lambda ctx, paid: ctx.submit("draw"),
+    "commit": lambda ctx, paid: ctx.commit(),
+    "wait": lambda ctx, paid: ctx.sleep(60),
+}
+
+
+@pytest.mark.parametrize("name", AFTERWARDS)
+async def test_nothing_happens_after_a_dropped_call(name: str) -> None:
+    """Catching the error does not help."""
+    paid: list[str] = []
+
+    async def handler(ctx: Context) -> None:
+        await ctx.state.put("other", 1)
+        ctx.state.put("is_paid", True)
+        with suppress(Exception):
+            await AFTERWARDS[name](ctx, paid)
+
+    tester = serve(handler)
+    with pytest.raises(InvalidRequest, match=r"ctx.state.put\(...\) was never awaited"):
+        await run(tester)
+    assert (paid, tester.children, tester.state["ann"]) == ([], {}, {})
+
+
+async def test_an_error_at_the_return_names_the_steps_that_have_run() -> None:
+    """A call that is still held could have been awaited after them."""
+
+    async def handler(ctx: Context) -> None:
+        held = ctx.state.put("is_paid", True)
+        await ctx.step("reserve", int)
+        await ctx.now()
+        await ctx.step("pay", int)
+        assert held is not None
+
+    with pytest.raises(InvalidRequest, match=r"(?s)never awaited.*already run: 'reserve', 'pay'\)"):
+        await run(serve(handler))
+
+
+async def test_a_dropped_call_does_not_hide_the_error_that_has_dropped_it() -> None:
+    def broken() -> Any:
+        raise Crash
+
+    async def handler(ctx: Context) -> None:
+        await asyncio.gather(ctx.state.get("key"), broken())
+
+    with pytest.raises(Crash):
+        await run(serve(handler))
+
+
+async def test_a_task_from_before_the_upgrade_keeps_its_rules() -> None:
+    async def handler(ctx: Context) -> str:
+        ctx.state.put("is_paid", True)
+        return await ctx.step("pay", str, "paid")
+
+    with pytest.warns(RuntimeWarning, match="never awaited"):
+        assert await run(from_before_upgrade(serve(handler))) == "paid"
+
+
 async def test_a_call_may_be_awaited_later() -> None:
     """Even after a wait, which ends the attempt that has made it. A task that is cancelled at once is no mistake."""
 
     async def handler(ctx: Context) -> Any:
         later = ctx.state.get("key", 1)
         try:
+            await ctx.step("first", int)
             await ctx.sleep(3_600)
             return await later
         finally:
@@ -113,7 +174,7 @@ async def save_memories() -> None:
 
 @pytest.mark.parametrize("is_in_step", [False, True])
 async def test_a_task_that_outlives_its_handler_is_reported(is_in_step: bool) -> None:
-    """The warning names its function, and the call that the author wants."""
+    """The message names its function, and the call that the author wants. A step may start a shared client."""
     tasks = []
 
     async def start() -> None:
@@ -122,7 +183,8 @@ async def test_a_task_that_outlives_its_handler_is_reported(is_in_step: bool) ->
     async def handler(ctx: Context) -> None:
         await (ctx.step(Step("tool", inputs=[]), start) if is_in_step else start())
 
-    with pytest.warns(RuntimeWarning, match=r"running save_memories \(test_missing_awaits.py:.*submit\(save_memories"):
+    message = r"running save_memories \(test_missing_awaits.py:.*submit\(save_memories"
+    with pytest.warns(RuntimeWarning, match=message) if is_in_step else pytest.raises(InvalidRequest, match=message):
         await run(serve(handler))
     tasks[0].cancel()
 
@@ -134,7 +196,7 @@ async def test_a_call_that_outlives_its_handler_is_reported() -> None:
     async def handler(ctx: Context) -> None:
         tasks.append(asyncio.create_task(ctx.state.put("key", 1)))
 
-    with pytest.warns(RuntimeWarning, match="still running ctx.state.put"):
+    with pytest.raises(InvalidRequest, match=r"still running ctx\.state\.put"):
         await run(serve(handler))
     await asyncio.wait(tasks)
 

@@ -62,6 +62,12 @@ def serve(handler: Callable[..., Any], begin: Callable[..., Any] = lambda: None,
     return AppTester(app, **options)
 
 
+def from_before_upgrade(tester: AppTester) -> AppTester:
+    """Make a tester's tasks like those that 0.2.0 has accepted."""
+    tester._cluster.owner.context.cluster_version = lambda: 0
+    return tester
+
+
 def crash_once(ctx: Context | BlockingContext) -> None:
     if ctx.attempt == 1:
         raise Crash

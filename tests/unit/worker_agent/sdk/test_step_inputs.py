@@ -13,10 +13,9 @@ from uuid import uuid4
 import pytest
 from pydantic import create_model
 
-from tests.unit.worker_agent.sdk.test_replay import Crash, crash_once, retried, run, serve
+from tests.unit.worker_agent.sdk.test_replay import Crash, crash_once, from_before_upgrade, retried, run, serve
 from worker_agent import Context, InvalidRequest, OutcomeUnknown, Step, Throttled
 from worker_agent.errors import NonDeterministic
-from worker_agent.sdk.internals import Internals
 
 
 @dataclass
@@ -51,14 +50,12 @@ async def test_a_captured_variable_fails_a_test_even_if_the_handler_catches_it(w
         await run(serve(handler))
 
 
-async def test_a_captured_variable_only_warns_in_production() -> None:
+async def test_a_captured_variable_only_warns_in_a_task_from_before_the_upgrade() -> None:
     async def handler(ctx: Context, number: int = 7) -> int:
-        resources = Internals(ctx).resources
-        resources.settings = replace(resources.settings, is_development=False)
         return await ctx.step("create", lambda: number)
 
     with pytest.warns(RuntimeWarning, match="captures 'number'"):
-        assert await run(serve(handler)) == 7
+        assert await run(from_before_upgrade(serve(handler))) == 7
 
 
 async def test_the_context_a_decorator_and_a_client_are_not_inputs() -> None:

@@ -1,16 +1,14 @@
-"""In production, a tool's unrecorded change to a public attribute fails the replay that lacks it, and nothing else."""
+"""A tool's change to an attribute that is not recorded fails its task."""
 
 import threading
 from collections.abc import Callable
-from dataclasses import replace
 
 import pytest
 
-from tests.unit.worker_agent.sdk.test_replay import crash_once, retried, run, serve
+from tests.unit.worker_agent.sdk.test_replay import crash_once, from_before_upgrade, retried, run, serve
 from worker_agent import Context
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.common.steps import Shared, run_tool
-from worker_agent.sdk.internals import Internals
 from worker_agent.testing import AppTester
 
 
@@ -38,8 +36,6 @@ class Cart:
 
 def shop(change: Callable[[Cart], None], *, crashes: bool) -> AppTester:
     async def handler(ctx: Context) -> list[str]:
-        resources = Internals(ctx).resources
-        resources.settings = replace(resources.settings, is_development=False)
         cart = Cart()
 
         async def tool() -> None:
@@ -54,14 +50,14 @@ def shop(change: Callable[[Cart], None], *, crashes: bool) -> AppTester:
     return serve(handler, replay=False)
 
 
-async def test_a_replay_that_lacks_a_change_fails() -> None:
+@pytest.mark.parametrize(("change", "name"), [(Cart.add_item, "items"), (Cart.add_note, "_requests")])
+async def test_the_first_attempt_fails(change: Callable[[Cart], None], name: str) -> None:
+    with pytest.raises(PermanentError, match=rf"a tool has changed deps\.cart\.{name}"):
+        await run(shop(change, crashes=False))
+
+
+async def test_a_task_from_before_the_upgrade_fails_only_in_a_replay_that_lacks_a_public_change() -> None:
+    assert await run(from_before_upgrade(shop(Cart.add_item, crashes=False))) == ["book"]
+    assert await retried(from_before_upgrade(shop(Cart.add_note, crashes=True))) == ["gift"]
     with pytest.raises(PermanentError, match=r"a tool has changed deps\.cart\.items"):
-        await retried(shop(Cart.add_item, crashes=True))
-
-
-async def test_a_task_without_a_replay_succeeds() -> None:
-    assert await run(shop(Cart.add_item, crashes=False)) == ["book"]
-
-
-async def test_a_clients_counter_cache_and_connection_do_not_fail_a_replay() -> None:
-    assert await retried(shop(Cart.add_note, crashes=True)) == ["gift"]
+        await retried(from_before_upgrade(shop(Cart.add_item, crashes=True)))

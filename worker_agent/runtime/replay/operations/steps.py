@@ -248,6 +248,8 @@ class Steps:
     @asynccontextmanager
     async def working(self, name: str, role: Role, *, is_node: bool = False, acts: bool = True) -> AsyncIterator[None]:
         """Wait until a step may start, and count it as in flight for the duration of the block."""
+        if self._commits.unstarted.dropped and role in ("effect", "model"):
+            await self._commits.refuse_dropped_call()
         if self.before_start and role in ("effect", "model"):
             await self.before_start()
         check_effect = before_effect.get()
