@@ -16,6 +16,7 @@ from coordinator.fleet.tasks.schemas import compile_schema
 NEEDS_FORM = "This question needs a form, which is not available here. Please answer it in the app."
 """What a client says in place of its buttons, if a yes does not fit."""
 _PROBLEM_CHARS_MAX = 300
+_YES_OR_NO = json.dumps({"type": "boolean"})
 
 
 def find_misfit(expected: ExpectedAnswer, answer: object, *, may_backtrack: bool = False) -> str:
@@ -51,6 +52,13 @@ def find_violation(schema: str, value: object, *, may_backtrack: bool = False) -
 def _without_pattern(members: dict[str, object]) -> dict[str, object]:
     # A property that is named "pattern" has a schema, and not a string.
     return {name: value for name, value in members.items() if name != "pattern" or not isinstance(value, str)}
+
+
+def describe_fitting(schema: str) -> str:
+    """Say which answers a JSON Schema takes."""
+    if schema == _YES_OR_NO:
+        return "true or false"
+    return f"JSON that fits {schema[:500] or 'its schema'}"
 
 
 def fitting_words(expected: ExpectedAnswer | records.ExpectedAnswer) -> list[str]:

@@ -89,6 +89,11 @@ class _ArgumentSchemas(_Schemas):
                 result["required"] = [each for each in result.get("required", ()) if each != listed]
 
 
+def argument_schema(hint: Any) -> dict[str, Any]:
+    """Return the JSON Schema of a value that is sent to a task. Raises PydanticUserError."""
+    return pydantic.TypeAdapter(hint).json_schema(schema_generator=_ArgumentSchemas)
+
+
 def _is_predictable(schema: Any) -> bool:
     """Return False if a short string can be costly in a way that the JSON Schema does not show."""
     if type(schema) in (list, tuple):

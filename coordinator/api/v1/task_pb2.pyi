@@ -676,11 +676,32 @@ class WakeCondition(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class SchemasEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
     SIGNALS_FIELD_NUMBER: _builtins.int
     CHILDREN_FIELD_NUMBER: _builtins.int
     IS_COMMITTED_FIELD_NUMBER: _builtins.int
     SENDERS_FIELD_NUMBER: _builtins.int
+    SCHEMAS_FIELD_NUMBER: _builtins.int
     until_unix_ms: _builtins.int
     """0 for none."""
     is_committed: _builtins.bool
@@ -697,6 +718,10 @@ class WakeCondition(_message.Message):
     def senders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Items of the form "SIGNAL SENDER". A signal that has none may come from anybody but the user."""
 
+    @_builtins.property
+    def schemas(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """By signal name, the JSON Schema that its value must fit. A signal that has none may have any value."""
+
     def __init__(
         self,
         *,
@@ -705,10 +730,11 @@ class WakeCondition(_message.Message):
         children: _abc.Iterable[_builtins.str] | None = ...,
         is_committed: _builtins.bool = ...,
         senders: _abc.Iterable[_builtins.str] | None = ...,
+        schemas: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["children", b"children", "is_committed", b"is_committed", "senders", b"senders", "signals", b"signals", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["children", b"children", "is_committed", b"is_committed", "schemas", b"schemas", "senders", b"senders", "signals", b"signals", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

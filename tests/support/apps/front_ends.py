@@ -101,6 +101,11 @@ async def send_back(ctx: Context, message: str) -> None:
 
 
 @app.task(serial="thread")
+async def ask_name(ctx: Context, message: str) -> str:
+    return f"Hello, {await ctx.wait_for('name', senders='user', prompt='Your name?', type=str)}"
+
+
+@app.task(serial="thread")
 async def fill_in(ctx: Context, message: str) -> str:
     """Ask for an object, as a graph's node may, and return its city."""
     schema = {"type": "object", "properties": {"city": {"type": "string"}}, "required": ["city"]}

@@ -84,7 +84,7 @@ def protocol_error_job() -> None:
 
 @app.task(mcp=True)
 async def confirm_delete(ctx: Context, filename: str) -> bool:
-    return await ctx.wait_for("delete", senders="user", prompt=f"Delete {filename}?") is True
+    return await ctx.wait_for("delete", senders="user", prompt=f"Delete {filename}?", type=Any) is True
 
 
 @app.task(mcp=True)
@@ -94,19 +94,19 @@ async def multi_input(ctx: Context) -> list[Any]:
 
     async def ask(name: str) -> Any:
         with Adapter(ctx).acting_for_handler():
-            return await ctx.wait_for(name, senders="user", prompt=f"{name}?")
+            return await ctx.wait_for(name, senders="user", prompt=f"{name}?", type=Any)
 
     return list(await asyncio.gather(ask("first"), ask("second")))
 
 
 @app.task(mcp="quick")
 async def test_tool_with_task(ctx: Context) -> str:
-    return f"Hello, {await ctx.wait_for('name', senders='user', prompt='Your name?')}!"
+    return f"Hello, {await ctx.wait_for('name', senders='user', prompt='Your name?', type=Any)}!"
 
 
 @app.task(mcp="quick")
 async def test_elicitation(ctx: Context, message: str) -> str:
-    return str(await ctx.wait_for("reply", senders="user", prompt=message))
+    return str(await ctx.wait_for("reply", senders="user", prompt=message, type=Any))
 
 
 @app.task(mcp="quick")

@@ -415,6 +415,8 @@ class Wait(Request[Wakeup]):
     """When the latest wait for a time or a signal began."""
     senders: list[str] = msgspec.field(default_factory=list)
     """Who may send each signal, as "SIGNAL SENDER" items. A signal without any may come from anybody but the user."""
+    schemas: dict[str, str] = msgspec.field(default_factory=dict)
+    """By signal name, the JSON Schema that its value must fit."""
 
 
 class DropSignals(Request[None]):

@@ -37,6 +37,8 @@ class Pending:
     children: Sequence[str] = ()
     senders: Sequence[str] = ()
     """The allowed senders of the signals, as "SIGNAL SENDER" items. See WakeCondition in task.proto."""
+    schema: str = ""
+    """The JSON Schema of the signals' values, or "" for any. With it, the task's owner refuses a sender's mistake."""
     is_leaving: bool = False
     """Whether it is a step that may not start, because the attempt must leave this process."""
 
@@ -111,6 +113,7 @@ def to_request(waits: Sequence[Pending], *, is_running: bool, is_held: bool, has
         children=children[:WAITS_MAX],
         since_unix_ms=max((each.started_ms for each in timed), default=0),
         senders=sorted({rule for each in waits for rule in each.senders}),
+        schemas={name: each.schema for each in waits if each.schema for name in each.signals},
     )
 
 

@@ -281,6 +281,7 @@ def _condition(request: Wait) -> WakeCondition:
         until_unix_ms=request.until_unix_ms,
         signals=request.signals,
         senders=request.senders,
+        schemas=request.schemas,
         children=request.children,
         is_committed=request.activity == "committed",
     )

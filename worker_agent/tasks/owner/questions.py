@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import json
 
-from coordinator.api.v1.task_pb2 import Task, TaskQuestion, TaskSignal
+from coordinator.api.v1.task_pb2 import Task, TaskQuestion, TaskSignal, WakeCondition
 from coordinator.api.v1.thread_pb2 import ThreadEvent
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.fleet.tasks.model import FINAL_STATES
-from worker_agent.common.answers import find_misfit
+from worker_agent.common.answers import describe_fitting, find_misfit, find_violation
 from worker_agent.common.argument_cost import is_cheap
 
 EVENT_TYPES = ("question", "answer")
@@ -67,16 +67,18 @@ def check_answer(task: Task, signal: TaskSignal, approval_id: str) -> TaskQuesti
     return question
 
 
-def check_fit(task: Task, signal: TaskSignal) -> None:
-    """Raise InvalidRequest if a signal is for an open question that does not take its value."""
+def check_fit(task: Task, signal: TaskSignal, wait: WakeCondition) -> None:
+    """Raise InvalidRequest if a signal is for an open question, or for a wait, that does not take its value."""
     question = find_unanswered(task, signal.name)
-    if question is None or not question.HasField("expects") or not is_cheap(question.expects.schema, signal.value):
+    expects = question.expects if question and question.HasField("expects") else None
+    schema = expects.schema if expects else wait.schemas.get(signal.name, "")
+    if not (expects or schema) or not is_cheap(schema, signal.value):
         return
-    misfit = find_misfit(question.expects, json.loads(signal.value))
+    answer = json.loads(signal.value)
+    misfit = find_misfit(expects, answer) if expects else find_violation(schema, answer)
     if misfit:
         raise InvalidRequest(
-            f"the question does not take this answer, and is still open: {misfit}; "
-            f"send JSON that fits {question.expects.schema[:500] or 'its schema'}"
+            f"the question does not take this answer, and is still open: {misfit}; send {describe_fitting(schema)}"
         )
 
 

@@ -13,6 +13,7 @@ from coordinator.api.v1.task_pb2 import TaskSubmission, WakeCondition
 from coordinator.api.v1.thread_pb2 import ThreadEvent
 from coordinator.apps.threads.model import turn_arguments, turn_submission
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import InvalidRequest
 from coordinator.fleet.tasks.cli.conversation import ReplyPrinter
 from coordinator.fleet.tasks.cli.run import Job
 from coordinator.fleet.tasks.waits import new_signal
@@ -103,7 +104,11 @@ class _ForegroundTransport(Transport):
                 signal = new_signal(name, json.loads(value))
                 signal.sender = _allowed_sender(wait, name)
                 tenant, row = self._cluster.find(self._assignment.task_id)
-                self._cluster.driver.apply(self._cluster.owner.signal, tenant, row, signal)
+                try:
+                    self._cluster.driver.apply(self._cluster.owner.signal, tenant, row, signal)
+                except InvalidRequest as error:  # It does not fit the question.
+                    self._test.printer.note(str(error))
+                    self._ask_for_signal()
                 return
 
 

@@ -239,9 +239,25 @@ function answerButtons(choices, page) {
   if (first.is_front_end_call) return remark("The page that sent the message must run this.");
   if (first.takes_code) return remark("Send the code as your next message.");
   if (choices.length > 1) return choices.map((each) => button(inWords(each.signal), each, true));
+  if (first.expects?.schema?.type === "string") return textAnswer(first, page);
   return [
     first.expects?.refuses_yes ? remark(NEEDS_FORM) : button("Approve", first, true, "primary"),
     first.expects?.refuses_no ? nothing : button("Deny", first, false),
+  ];
+}
+
+function textAnswer(approval, page) {
+  const onSubmit = (event) => {
+    event.preventDefault();
+    page.answer(approval, new FormData(event.target).get("answer"));
+  };
+  const choices = approval.expects.schema.enum;
+  const field = choices
+    ? html`<select name="answer" aria-label="Answer">${choices.map((each) => html`<option value=${each}>${each}</option>`)}</select>`
+    : html`<input name="answer" aria-label="Answer" autocomplete="off" required>`;
+  return [
+    html`<form @submit=${onSubmit}>${field}<button class="primary">Answer</button></form>`,
+    approval.expects.refuses_no ? nothing : html`<button type="button" @click=${() => page.answer(approval, false)}>Deny</button>`,
   ];
 }
 

@@ -65,6 +65,7 @@ def test_no_request_fails_during_an_upgrade(
         wait_serving(cluster, client, cluster.worker_ids)
         assert run(["wait", "--wait-timeout", "60"]) == 0
         old_cluster_version = client.status().cluster_version
+        waiting = client.tasks.submit("confirm", {"question": "Ship it?"}, user="ann")
         with (
             running_load(["env", f"PYTHONPATH={code.old}"]) as old_load,
             running_load(["env", f"PYTHONPATH={code.new}"]) as new_load,
@@ -90,6 +91,11 @@ def test_no_request_fails_during_an_upgrade(
             wait_until(lambda: client.status().cluster_version == code.new_cluster_version, "the version is current")
             old_load()
             new_load()
+        # A task keeps the rules of the version that has accepted it.
+        newer = client.tasks.submit("confirm", {"question": "Ship it?"}, user="bob")
+        assert waiting.get().cluster_version < newer.get().cluster_version == code.new_cluster_version
+        waiting.signal("approval", True if waiting.get().cluster_version else "not yet")
+        assert waiting.wait(60).state == "succeeded"
         assert client.join_tokens.create()
         assert client.secrets.rotate_key()
         assert not cluster.exited()

@@ -71,7 +71,7 @@ async def ship(ctx: Context) -> None:
 async def haggle(ctx: Context) -> list[object]:
     answers = [await ctx.wait_for("ok", prompt="Pay 10?", timeout_s=0)]
     for price in 20, 30:
-        answers.append(await ctx.wait_for("ok", prompt=f"Pay {price}?"))
+        answers.append(await ctx.wait_for("ok", prompt=f"Pay {price}?", type=int))
     return answers
 """
 

@@ -416,7 +416,7 @@ async def never_asked(context: object, params: object) -> types.ElicitResult:
 async def test_tools_are_listed_called_and_ask_their_user(chats: Chats, mode: str) -> None:
     """Each request goes to the other gateway. Two waits for one signal are two questions."""
     user, asked, notes = chats.user(tasks=["order", "choose", "chat", "protocol_error_job"]), [], []
-    answers: list[Any] = [ACCEPT, ACCEPT | {"content": {"answer": "blue"}}, {"action": "decline"}]
+    answers: list[Any] = [ACCEPT, {"action": "cancel"}, {"action": "decline"}]
     answers.append(ACCEPT | {"content": {"signal": "tea"}})
 
     async def ask(context: object, params: Any) -> types.ElicitResult:
@@ -435,7 +435,7 @@ async def test_tools_are_listed_called_and_ask_their_user(chats: Chats, mode: st
         assert tools["order"].input_schema["required"] == ["place"]
         assert tools["order"].output_schema
         result = await client.call_tool("order", {"place": user.name, "questions": 3}, progress_callback=note)
-        assert result.structured_content == {"place": user.name, "answers": [True, "blue", False]}
+        assert result.structured_content == {"place": user.name, "answers": [True, False, False]}
         task = chats.cluster.client().tasks.handle(tasks_of(user)[0]["id"]).get()
         assert len(task.attempts) < 3, "each question came only when the task was suspended"
         assert json.loads(text_of(await client.call_tool("choose"))) == ["tea", True]

@@ -61,7 +61,7 @@ async def start_asking(*prompts: str, in_steps: bool = False) -> tuple[AppTester
     app = App()
 
     async def ask(ctx: Context, prompt: str) -> object:
-        return await ctx.wait_for("ok", senders="user" if prompt else None, prompt=prompt, timeout_s=60)
+        return await ctx.wait_for("ok", senders="user" if prompt else None, prompt=prompt, timeout_s=60, type=object)
 
     @app.task
     async def buy(ctx: Context) -> list[object]:

@@ -37,6 +37,8 @@ class WaitEnd(NamedTuple):
     name: str
     value: str
     sender: str
+    until_ms: int = 0
+    """When the wait would have timed out."""
 
 
 class Approvals(Protocol):
@@ -86,6 +88,7 @@ class RecordedWaits:
         signals: Sequence[str] = (),
         children: Sequence[str] = (),
         senders: Sequence[str] = (),
+        schema: str = "",
         approvals: Approvals | None = None,
         prompt: str = "",
         needs_prompt: bool = False,
@@ -112,6 +115,7 @@ class RecordedWaits:
             signals=signals,
             children=children,
             senders=senders,
+            schema=schema,
         )
         end = self._matcher.begin("wake", scope, path=f"{path}e", name=name, role="effect")
         end.started_ms = period.started_ms
@@ -121,7 +125,7 @@ class RecordedWaits:
         result = await self._matcher.replay_or_run(end, run=wait_for_end, decode=_decode_end)
         if question.refusal and result and result.name in signals:
             self._fatal.fail(question.refusal)
-        return result
+        return result and result._replace(until_ms=period.until_ms)
 
     async def _record_start(
         self,

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 from coordinator.api.v1.task_pb2 import TaskOutput, TaskQuestion
 from coordinator.common.model.errors import TaskError
+from worker_agent.common.answers import describe_fitting
 
 
 class OutputRetracted(TaskError):
@@ -99,9 +100,9 @@ class Reasoning(ReplyText):
 def describe_question(task_id: str, question: TaskQuestion) -> str:
     """Return a task's question with instructions for answering it, for a protocol that cannot carry an answer."""
     paths = " or ".join(f"/v1/tasks/{task_id}/signals/{name}" for name in question.signals)
-    answer = (
-        f"JSON that fits {question.expects.schema}" if question.expects.refuses_yes else "true, false or other JSON"
-    )
+    schema = question.expects.schema
+    has_schema = schema and not question.expects.takes_reason
+    answer = describe_fitting(schema) if has_schema else "true, false or other JSON"
     return f"{question.prompt}\nTo answer, POST {answer} to {paths}".lstrip()
 
 

@@ -97,7 +97,7 @@ class Control:
         question = None
         if signal.answers:
             question = questions.check_answer(task, signal, open_approval(tenant, task, signal.name))
-        questions.check_fit(task, signal)
+        questions.check_fit(task, signal, wait)
 
         if task.thread:
             self._answers.on_signal(tenant, task, signal)

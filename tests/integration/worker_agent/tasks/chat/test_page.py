@@ -147,6 +147,16 @@ async def test_an_approval_and_a_stream_survive_a_reload(page: Page, chats: Chat
     await expect(replies(page)).to_have_text([HALF])
 
 
+async def test_a_question_for_a_text_has_a_field(page: Page, chats: Chats) -> None:
+    await sign_in(page, chats.user(["ask_name"]))
+    await send(page, "Hi")
+    question = page.get_by_role("group", name="Approval")
+    await expect(question.get_by_role("button")).to_have_text(["Answer"])
+    await question.get_by_label("Answer").fill("no")
+    await page.keyboard.press("Enter")
+    await expect(replies(page)).to_have_text(["Hello, no"])
+
+
 async def test_a_question_for_an_object_has_no_buttons(page: Page, chats: Chats) -> None:
     """The page says why. The API takes only an answer that fits."""
     user = await sign_in(page, chats.user(["fill_in"]))
