@@ -240,8 +240,6 @@ def _run_cluster(
             cluster.start([*cluster.master_ids, *worker_ids])
             client = cluster.client(timeout_s=2.0)  # Short, so that a daemon's exit is noticed soon.
             quickstart.wait_serving(cluster, client, worker_ids)
-            with optional("users keep the default daily budget until you start this command again"):
-                quickstart.use_dev_quotas(cluster.client())
             with optional("see `clusterctl status`"):
                 echo(_summary(cluster, worker_ids, consul=consul, app=app, tasks=tasks, stand_in_url=stand_in_url))
             _develop(cluster, worker_ids, data_files=data_files, terminal=terminal)

@@ -31,7 +31,6 @@ from coordinator.common.model.cron import PRIORITY_CLASSES, CronJobSpec
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.accounts import check_access
 from coordinator.common.runtime.files import write_durably
-from coordinator.fleet.quotas.policy import DEV_PROFILE
 from coordinator.local.daemons import running_with
 from coordinator.local.errors import LocalError
 from coordinator.local.local_cluster import LocalCluster, WaitTimeout, make_config, wait_until
@@ -178,12 +177,6 @@ def check_ports(daemon: MasterSettings | WorkerSettings) -> None:
                     f"port in use: {address} ({kind} port of {daemon.id}): {error.strerror}; "
                     "stop the process that uses it (another `clusterctl dev` or `serve`?)"
                 ) from None
-
-
-def use_dev_quotas(client: ClusterClient) -> None:
-    """Lift the users' default daily budget, unless the developer has chosen a profile."""
-    if not any(rule.profile for rule in client.quotas.policy().rules):
-        client.quotas.set("cluster", profile=DEV_PROFILE)
 
 
 def active_workers(client: ClusterClient) -> set[str]:

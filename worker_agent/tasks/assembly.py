@@ -148,7 +148,9 @@ class TaskParts:
 
         # The gRPC services.
         self.task_service = TaskService(self.owners, router, callers, self.intake, self._weight_of, self.unserved)
-        self.quota_service = QuotaService(cluster.shards, client.quotas, context.cluster_clock, cluster.grants)
+        self.quota_service = QuotaService(
+            cluster.shards, client.quotas, context.cluster_clock, cluster.grants, context.cluster_version
+        )
         self.schedule_service = ScheduleService(
             self.owners, core.send, router, callers, arguments=self.intake.arguments
         )

@@ -59,7 +59,7 @@ class AsyncQuotasClient(Namespace):
         """Change the rule of a scope, or of one user or instance.
 
         Args:
-            scope: "user", "instance", "reserve", "cluster" or "task".
+            scope: "user", "no-user", "instance", "reserve", "cluster" or "task".
             name: One user or instance. By default, each of them.
             limits: Values by limit name, such as "tokens_per_day". None means unlimited.
             tier: For users: "free", "basic", "premium" or "enterprise".
@@ -96,7 +96,7 @@ class AsyncQuotasClient(Namespace):
         The cluster's balance changes by as much as a user's. The usage history stays as it is. Safe to repeat.
 
         Args:
-            scope: "user", "instance" or "cluster".
+            scope: "user", "no-user", "instance" or "cluster".
             name: The user or instance.
             amounts: What was really used, by budget, such as "usd_per_month". All other counters become zero.
 
@@ -121,7 +121,7 @@ class AsyncQuotasClient(Namespace):
         """Return the limits and usage of a user, the cluster and an instance. A usage of zero is omitted.
 
         Args:
-            user: The user's id; empty for the defaults.
+            user: The user's id; empty for the defaults, and for the account of the tasks without a user.
             instance: The instance's id; empty for the defaults.
         """
         return from_proto(

@@ -54,8 +54,10 @@ _ALL_LIMITS = (*LIMITS, UNPRICED_PER_DAY, OTHER_USD_PER_DAY)
 SHOWN = (*_ALL_LIMITS, *(f"{name}_per_{period}" for name in MEASURED for period in ("day", "month")))
 """The limits and counters of an account, in the order of display."""
 BUDGETS = tuple(name for name in _ALL_LIMITS if name.endswith(("_per_day", "_per_month")))
-BALANCE_SCOPES = ("user", "instance", "cluster")
+BALANCE_SCOPES = ("user", "no-user", "instance", "cluster")
 """The scopes whose balance an operator can reset."""
+SINGLE_SCOPES = ("no-user", "cluster")
+"""Those of them that have one account, without a name."""
 
 AMOUNT_MAX = 1e13
 USD_DIGITS = 10

@@ -29,7 +29,7 @@ from coordinator.fleet.quotas.model import (
 
 Amounts = Mapping[str, float]
 
-SCOPES = ("user", "instance", "reserve", "cluster", "task")
+SCOPES = ("user", "no-user", "instance", "reserve", "cluster", "task")
 TIERS = {"free": 0.5, "basic": 1.0, "premium": 2.0, "enterprise": 4.0}
 DEFAULT_TIER = "basic"
 PRIORITY_MULTIPLIERS = {"P0": 4.0, "P1": 2.0, "P2": 1.5, "P3": 1.2, "P4": 1.0, "P5": 0.8, "P6": 0.5}
@@ -58,13 +58,13 @@ DEFAULT_USD_PER_DAY = 10
 #   in all                                                           4,860,000
 DEFAULT_UNPRICED_PER_DAY = 5_000_000
 _BUILT_IN_BUDGET = {USD_PER_DAY: DEFAULT_USD_PER_DAY, UNPRICED_PER_DAY: DEFAULT_UNPRICED_PER_DAY}
+_NO_USER_BUDGET = {name: 10 * amount for name, amount in _BUILT_IN_BUDGET.items()}
+_DEFAULT_PROFILE: dict[str, Amounts] = {"user": {**_DEFAULT_USER_RATES, **_BUILT_IN_BUDGET}, "no-user": _NO_USER_BUDGET}
 _MONEY_BUDGETS = frozenset({USD_PER_DAY, "usd_per_month"})
 _TOKEN_BUDGETS = frozenset({"tokens_per_day", "tokens_per_month", *UNCACHED_BUDGETS})
-DEV_PROFILE = "dev"
-"""The profile of `clusterctl dev`, where one developer plays every user."""
 PROFILES: dict[str, dict[str, Amounts]] = {
-    "default": {"user": {**_DEFAULT_USER_RATES, **_BUILT_IN_BUDGET}},
-    DEV_PROFILE: {"user": _DEFAULT_USER_RATES},
+    "default": _DEFAULT_PROFILE,
+    "dev": _DEFAULT_PROFILE,  # The stored rules of older development clusters name it.
     # Without the bursts, 200 tokens per minute would refuse almost every real prompt permanently.
     "reference": {
         "instance": _row(2, 4, 100, 100, 1_000, 400_000),
@@ -86,10 +86,16 @@ class Subject(NamedTuple):
     def __str__(self) -> str:
         if self.scope == "unreserved":
             return f"instance {self.name!r} without its system reserve"
+        if self == NO_USER:
+            return "the tasks without a user (scope no-user)"
         return f"{self.scope} {self.name!r}" if self.name else f"scope {self.scope}"
 
 
 CLUSTER = Subject("cluster")
+NO_USER = Subject("no-user")
+"""All work without a user shares this account."""
+NO_USER_VERSION = 3
+"""The cluster version from which rules and the ledger's rows may name NO_USER."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,8 +171,8 @@ class QuotaRules:
         return {name: limits[limit] * amount for name, (limit, amount) in MEASURED.items() if limit in limits}
 
     def subjects(self, user: str | None, instance: str | None) -> list[Subject]:
-        """Return the accounts that work is charged to. None omits the user or instance; "" means a default one."""
-        subjects = [CLUSTER] if user is None else [Subject("user", user), CLUSTER]
+        """Return the accounts that work is charged to. None is no user or instance; "" means a default one."""
+        subjects = [CLUSTER, NO_USER] if user is None else [Subject("user", user), CLUSTER]
         if instance is not None:
             subjects.append(Subject("instance", instance))
             if user is not None and self._scopes["reserve"]:

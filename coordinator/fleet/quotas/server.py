@@ -7,15 +7,24 @@ import logging
 from functools import lru_cache
 
 from coordinator.api.v1 import quota_pb2
-from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
+from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE, CONSISTENCY_STALE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.quota_pb2 import GetQuotaPolicyResponse
 from coordinator.api.v1.quota_pb2_grpc import QuotaPolicyServiceServicer, add_QuotaPolicyServiceServicer_to_server
+from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.rpc import digests
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, ServerPart, Service
 from coordinator.fleet.quotas.machine import RULES, RULES_MAX, check_rule
-from coordinator.fleet.quotas.policy import CLUSTER, QuotaRules, Rule, Subject, describe_user_budget
+from coordinator.fleet.quotas.policy import (
+    CLUSTER,
+    NO_USER,
+    NO_USER_VERSION,
+    QuotaRules,
+    Rule,
+    Subject,
+    describe_user_budget,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -30,8 +39,20 @@ class QuotaPolicyService(QuotaPolicyServiceServicer):
 
     async def SetQuota(self, request: quota_pb2.SetQuotaRequest, context: Call) -> quota_pb2.SetQuotaResponse:
         check_rule(request.change.rule)
+        if request.change.rule.scope == NO_USER.scope:
+            await self._check_version(context)
         await self._master.submit(Command(set_quota=request.change), request.request_id, context)
         return quota_pb2.SetQuotaResponse()
+
+    async def _check_version(self, context: Call) -> None:
+        """Keep a rule for NO_USER out of the log while a master might refuse it, and so diverge from the others."""
+        state = await self._master.read(CONSISTENCY_LINEARIZABLE, context)
+        if state.cluster_version < NO_USER_VERSION:
+            raise Refused(
+                RefusalReason.PRECONDITION,
+                f"scope {NO_USER.scope} needs cluster version {NO_USER_VERSION}, but the cluster is at version "
+                f"{state.cluster_version}; upgrade every master and worker (see `clusterctl status`)",
+            )
 
     async def GetQuotaPolicy(self, request: quota_pb2.GetQuotaPolicyRequest, context: Call) -> GetQuotaPolicyResponse:
         policy = self.encode(await self._master.read(request.consistency, context))

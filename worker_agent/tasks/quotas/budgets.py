@@ -1,4 +1,4 @@
-"""Measure the daily and monthly budgets that users share, for the alerts that name them. No I/O.
+"""Measure the daily and monthly budgets that are not one user's, for the alerts that name them. No I/O.
 
 A user's own budget is left out: it stops nobody else, and notes must not name users.
 """
@@ -9,8 +9,15 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from coordinator.common.metrics.samples import Sample
-from coordinator.fleet.quotas.model import BUDGETS, UNCACHED_PER_DAY, UNPRICED_PER_DAY, USD_PER_DAY, format_amount
-from coordinator.fleet.quotas.policy import CLUSTER, DEFAULT_UNPRICED_PER_DAY, DEFAULT_USD_PER_DAY, Subject
+from coordinator.fleet.quotas.model import (
+    BUDGETS,
+    OTHER_USD_PER_DAY,
+    UNCACHED_PER_DAY,
+    UNPRICED_PER_DAY,
+    USD_PER_DAY,
+    format_amount,
+)
+from coordinator.fleet.quotas.policy import CLUSTER, DEFAULT_UNPRICED_PER_DAY, DEFAULT_USD_PER_DAY, NO_USER, Subject
 from worker_agent.tasks.quotas.account import Account, Shortage, rounded
 
 REFUSAL_MS = 300_000
@@ -23,6 +30,8 @@ IDLE_MS = 3_600_000
 NEARLY_SPENT_SHARE = 0.8
 UNPRICED_TOKEN_USD = DEFAULT_USD_PER_DAY / DEFAULT_UNPRICED_PER_DAY
 """The price in USD that `usd_today` assumes for a token of an unpriced model, so that its alert includes them."""
+_REPLACED_BY = {UNPRICED_PER_DAY: "tokens_per_day", OTHER_USD_PER_DAY: USD_PER_DAY}
+"""For each part of the built-in budget that a rule cannot set, the limit that replaces it."""
 
 
 class _Refusal(NamedTuple):
@@ -31,7 +40,7 @@ class _Refusal(NamedTuple):
 
 
 class SharedBudgets:
-    """Computes the metrics of the cluster's and the instances' budgets, from their accounts and recent refusals.
+    """Computes the metrics of the budgets that no one user owns, from their accounts and recent refusals.
 
     Refusals are kept only in memory. After a failover, a budget that has a remainder counts as spent again from its
     next refusal.
@@ -44,7 +53,7 @@ class SharedBudgets:
     @property
     def subjects(self) -> set[Subject]:
         """The accounts that `measure` needs even if they have no row."""
-        return {CLUSTER, *(subject for subject, _ in self._refused)}
+        return {CLUSTER, NO_USER, *(subject for subject, _ in self._refused)}
 
     def on_refusal(self, shortages: Iterable[Shortage], now_ms: int) -> None:
         """Record all limits that a reservation would have exceeded."""
@@ -94,8 +103,15 @@ class SharedBudgets:
 
 
 def _describe(account: Account, name: str, state: str) -> str:
-    is_cluster = account.subject == CLUSTER
-    target = "cluster" if is_cluster else f"instance {account.subject.name}"
-    owner = "the cluster" if is_cluster else target
+    if account.subject == CLUSTER:
+        target = "cluster"
+        budget = f"the cluster's {name}"
+    elif account.subject == NO_USER:
+        target = NO_USER.scope
+        budget = f"the {name} of the tasks without a user"
+    else:
+        target = f"instance {account.subject.name}"
+        budget = f"{target}'s {name}"
     amounts = f"{format_amount(account.charged.get(name, 0))} of {format_amount(account.limits[name])}"
-    return f"{owner}'s {name} {state} {amounts}, and `clusterctl quota set {target} {name}=AMOUNT` raises it"
+    setting = _REPLACED_BY.get(name, name)
+    return f"{budget} {state} {amounts}, and `clusterctl quota set {target} {setting}=AMOUNT` raises it"

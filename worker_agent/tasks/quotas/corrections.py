@@ -12,7 +12,7 @@ import math
 from coordinator.api.v1.quota_pb2 import QuotaCorrection, ResetQuotaBalanceRequest
 from coordinator.common.model import check_key
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.fleet.quotas.model import BALANCE_SCOPES, BUDGETS, GAUGES, check_amounts, check_choice
+from coordinator.fleet.quotas.model import BALANCE_SCOPES, BUDGETS, GAUGES, SINGLE_SCOPES, check_amounts, check_choice
 from coordinator.fleet.quotas.policy import CLUSTER, Amounts, Subject
 from worker_agent.tasks.quotas.account import Account
 from worker_agent.tasks.quotas.history import NOTHING
@@ -22,16 +22,18 @@ from worker_agent.tasks.quotas.reservations import Reservation
 def check_reset(request: ResetQuotaBalanceRequest) -> None:
     """Raise InvalidRequest unless a request names one account, and valid amounts."""
     check_choice("scope", request.scope, BALANCE_SCOPES)
-    if request.scope != "cluster":
+    if request.scope not in SINGLE_SCOPES:
         check_key(request.name, request.scope)
     elif request.name:
-        raise InvalidRequest(f"scope cluster takes no name, got {request.name[:64]!r}; write amounts as BUDGET=AMOUNT")
+        raise InvalidRequest(
+            f"scope {request.scope} takes no name, got {request.name[:64]!r}; write amounts as BUDGET=AMOUNT"
+        )
     check_amounts(request.amounts, BUDGETS, "budget")
 
 
 def subjects_of_reset(subject: Subject) -> list[Subject]:
     """Return the accounts that the reset of a subject changes. Its own is the first."""
-    if subject.scope == "user":
+    if subject.scope in ("user", "no-user"):
         return [subject, CLUSTER]
     if subject.scope == "instance":
         return [subject, Subject("unreserved", subject.name)]

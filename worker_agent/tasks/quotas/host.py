@@ -62,7 +62,10 @@ class LedgerHost:
     Every shard worker has one, which raises NotPrimary unless the worker is the primary of the ledger's shard.
     """
 
-    def __init__(self, shards: ShardHost, policies: PolicyCache, clock: Clock) -> None:
+    def __init__(
+        self, shards: ShardHost, policies: PolicyCache, clock: Clock, cluster_version: Callable[[], int]
+    ) -> None:
+        self._cluster_version = cluster_version
         self._shards = shards
         self._policies = policies
         self._clock = clock
@@ -233,7 +236,7 @@ class LedgerHost:
     async def _load(self) -> Ledger:
         fence = max(await self._store.stored_fence() + 1, self._clock.wall_ms())
         await self._store.open(fence)
-        ledger = Ledger()
+        ledger = Ledger(self._cluster_version)
         async for page in self._pages(STATE):
             for key, row in page:
                 ledger.recover(key, row)

@@ -21,7 +21,7 @@ discards the ledger and recovers a new one from storage.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 
 from coordinator.api.v1 import quota_pb2
@@ -33,6 +33,7 @@ from coordinator.api.v1.quota_pb2 import (
     ResetQuotaBalanceRequest,
 )
 from coordinator.common.model import check_key
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.errors import (
     CoordinatorError,
     InvalidRequest,
@@ -46,6 +47,8 @@ from coordinator.fleet.quotas import model
 from coordinator.fleet.quotas.model import format_amount
 from coordinator.fleet.quotas.policy import (
     CLUSTER,
+    NO_USER,
+    NO_USER_VERSION,
     PRIORITY_MULTIPLIERS,
     Amounts,
     QuotaRules,
@@ -88,7 +91,8 @@ def read_account(policy: QuotaRules, key: str, row: bytes | None) -> Account:
 class Ledger:
     """Counts the quota usage of the whole cluster, and grants or refuses reservations."""
 
-    def __init__(self) -> None:
+    def __init__(self, cluster_version: Callable[[], int] = lambda: CLUSTER_VERSION) -> None:
+        self._cluster_version = cluster_version
         self.budgets = SharedBudgets()
         self._open = OpenReservations()
         self._rankings = {resource: Ranking(resource) for resource in model.RANKED}
@@ -97,6 +101,7 @@ class Ledger:
         # The rest belongs to the current tick.
         self.history = Changes()
         self._policy = QuotaRules()
+        self._counts_no_user = False
         self._now_ms = 0
         self._day = ""
         self._needed: list[Subject] = []
@@ -120,6 +125,7 @@ class Ledger:
     def begin(self, policy: QuotaRules, now_ms: int, requests: Iterable[LedgerRequest]) -> list[str]:
         """Start a tick (a batch of requests with one commit), and return the keys of the account rows that it needs."""
         self._policy = policy
+        self._counts_no_user = self._cluster_version() >= NO_USER_VERSION
         self._now_ms = now_ms
         self._day = day_of(now_ms).isoformat()
         self.history = Changes()
@@ -246,9 +252,10 @@ class Ledger:
             self._release_pending_charge(reservation_id)
 
         changes = corrections.set_balance(self._accounts[subject], request.amounts)
-        if subject.scope == "user":
+        if subject.scope in ("user", "no-user"):
             cluster = self._accounts[CLUSTER]
             changes += corrections.set_balance(cluster, corrections.balance_after(cluster, of_user=changes))
+        if subject.scope == "user":
             for ranking in self._rankings.values():
                 self._unranked_rows |= ranking.remove(subject.name)
         elif subject.scope == "instance":
@@ -296,14 +303,18 @@ class Ledger:
 
     def _queried_subjects(self, request: GetQuotaUsageRequest) -> list[Subject]:
         if not request.top:
-            return self._policy.subjects(request.user, request.instance)
+            subjects = self._policy.subjects(request.user, request.instance)
+            return [*subjects, NO_USER] if self._counts_no_user and not request.user else subjects
         users = self._rankings[request.top_by or "tokens"].users(self._now_ms // DAY_MS)
         return [Subject("user", user) for user in users[: request.top]]
 
     # Opening a reservation
 
     def _subjects(self, request: ReserveQuota) -> list[Subject]:
-        return self._policy.subjects(request.user or None, request.instance or None)
+        subjects = self._policy.subjects(request.user or None, request.instance or None)
+        if not request.user and not self._counts_no_user:
+            subjects.remove(NO_USER)
+        return subjects
 
     def _reserve(self, reservation_id: str, request: ReserveQuota) -> QuotaDecision:
         spend = _read_amounts(request.spend, model.CONSUMABLES)

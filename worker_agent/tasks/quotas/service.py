@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from typing import cast
 
@@ -46,10 +47,17 @@ QUERY_ROWS = 2_000
 class QuotaService(QuotaServiceServicer):
     """Implements the workers' part of quota.proto."""
 
-    def __init__(self, shards: ShardHost, client: AsyncQuotasClient, clock: Clock, grants: Grants) -> None:
+    def __init__(
+        self,
+        shards: ShardHost,
+        client: AsyncQuotasClient,
+        clock: Clock,
+        grants: Grants,
+        cluster_version: Callable[[], int],
+    ) -> None:
         self._grants = grants
         self._client = client
-        self._host = LedgerHost(shards, client.policy_cache, clock)
+        self._host = LedgerHost(shards, client.policy_cache, clock, cluster_version)
         self._querying = asyncio.Lock()
 
     async def close(self) -> None:

@@ -22,6 +22,7 @@ from coordinator.fleet.quotas.model import (
     MEASURED,
     RANKED,
     SHOWN,
+    SINGLE_SCOPES,
     TOP_USERS_MAX,
     format_amount,
     has_counter,
@@ -57,7 +58,7 @@ def quota() -> None:
 @click.option("--instance", metavar="NODE", default="", help="Include this worker's usage.")
 @pass_session
 def show(session: Session, user: str, instance: str) -> None:
-    """Show the limits and usage of the cluster, and of USER.
+    """Show the limits and usage of the cluster, and of USER or else of the tasks without a user.
 
     \b
     Examples:
@@ -94,11 +95,13 @@ def set_quota(
 ) -> None:
     """Change limits, a user's tier or the cluster's profile.
 
-    A daily or monthly budget for users replaces the built-in one of $10 a day.
+    A daily or monthly budget for users replaces the built-in one of $10 a day. So does one for no-user, whose
+    built-in budget is $100 a day.
 
     \b
     Scopes:
       user      each user, or the user NAME
+      no-user   all tasks without a user together
       instance  each instance, or the worker NAME
       reserve   the part of each instance that is kept for tasks without a user
       cluster   all work together
@@ -115,6 +118,7 @@ def set_quota(
     \b
     Examples:
       clusterctl quota set user usd_per_day=2 concurrency=4
+      clusterctl quota set no-user usd_per_day=500
       clusterctl quota set cluster usd_per_month=5000
       clusterctl quota set user ann --tier premium
       clusterctl quota set user ann --defaults
@@ -146,7 +150,7 @@ def reset(session: Session, scope: str, arguments: tuple[str, ...]) -> None:
       clusterctl quota reset cluster usd_per_month=1200 usd_per_day=40
     """
     name, assignments = _split_name(arguments)
-    if scope != "cluster" and not name:
+    if scope not in SINGLE_SCOPES and not name:
         raise click.UsageError(f"name the {scope} to reset; to discard limits, use `quota set {scope} --defaults`")
     amounts = dict(map(_parse_amount, assignments))
     if scope == "cluster" and not amounts:
@@ -241,7 +245,7 @@ def _describe_reset(response: ResetQuotaBalanceResponse, label: str) -> str:
 
 
 def _usage_rows(account: QuotaAccount) -> list[list[str]]:
-    has_usage = bool(account.name) or account.scope == "cluster"
+    has_usage = bool(account.name) or account.scope in SINGLE_SCOPES
     return [
         [
             scope_label(account.scope, account.name),

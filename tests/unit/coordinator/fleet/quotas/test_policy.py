@@ -13,7 +13,7 @@ from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.core.machine.state import State
 from coordinator.fleet.quotas.machine import RULES, set_quota
 from coordinator.fleet.quotas.model import TASK_RESOURCES
-from coordinator.fleet.quotas.policy import QuotaRules, Subject, describe_user_budget
+from coordinator.fleet.quotas.policy import QuotaRules, Rule, Subject, describe_user_budget
 
 
 def change(draft: Draft, scope: str = "user", reset: bool = False, **fields: Any) -> QuotaRules:
@@ -101,5 +101,10 @@ def test_the_budget_that_is_shown_at_start_follows_the_rules(draft: Draft) -> No
         return describe_user_budget(policy.limits(Subject("user")))
 
     assert "usd_per_day=10 and unpriced_tokens_per_day=5,000,000;" in shown(QuotaRules())
-    assert "no daily or monthly budget" in shown(change(draft, "cluster", profile="dev"))
+    assert "no daily or monthly budget" in shown(change(draft, "cluster", profile="unlimited"))
     assert "each user has usd_per_month=20;" in shown(change(draft, limits={"usd_per_month": 20}))
+
+
+def test_a_cluster_with_the_profile_dev_has_the_default_budgets() -> None:
+    policy = QuotaRules([Rule(Subject("cluster"), profile="dev")])
+    assert [policy.limits(each)["usd_per_day"] for each in (Subject("user", "ann"), Subject("no-user"))] == [10, 100]

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.api.v1.quota_pb2 import ResetQuotaBalanceRequest
 from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.common.metrics.registry import Subject
 from coordinator.common.metrics.samples import Sample
@@ -17,7 +18,7 @@ from tests.unit.coordinator.fleet.monitoring.test_monitor import Leader
 from tests.unit.worker_agent.tasks.quotas.test_ledger import Driver
 from worker_agent.tasks.quotas.budgets import IDLE_MS, REFUSAL_MS
 from worker_agent.tasks.quotas.history import DAY_MS
-from worker_agent.tasks.quotas.ledger import ACCOUNTS, account_key, read_account
+from worker_agent.tasks.quotas.ledger import ACCOUNTS, Ledger, account_key, read_account
 
 
 def measure(driver: Driver) -> Sample:
@@ -140,3 +141,52 @@ def test_many_users_within_their_budgets_raise_an_alert(tmp_path: Path) -> None:
     assert is_high()
     driver.now_ms += DAY_MS
     assert is_high() is False
+
+
+@pytest.mark.parametrize(
+    ("usage", "setting"),
+    [(Usage(1_000, cost_usd=10), "usd_per_day"), (Usage(5_000_000, cost_usd=None), "tokens_per_day")],
+)
+def test_tasks_without_a_user_share_a_budget_that_pages(usage: Usage, setting: str) -> None:
+    """It stops no user, survives a failover, and renews the next day. The alert's command works."""
+    driver = Driver()
+    assert all(driver.call(usage, "").allowed for _ in range(10))
+    driver.restart()
+    refusal = driver.call(usage, "")
+    assert (refusal.allowed, refusal.scope) == (False, "no-user")
+    assert levels(driver) == (100, 1)
+    assert f"`clusterctl quota set no-user {setting}=AMOUNT`" in measure(driver).notes["budgets_spent"]
+    assert driver.call(usage, "ann").allowed
+
+    default = driver.policy
+    driver.policy = Driver(**{"no-user": {setting: 1e9}}).policy
+    assert driver.call(usage, "").allowed
+    assert levels(driver)[1] == 0
+    driver.policy = default
+    driver.now_ms += DAY_MS
+    assert driver.call(usage, "").allowed
+
+
+def test_the_budget_without_a_user_holds_for_calls_that_start_together() -> None:
+    driver = Driver()
+    decisions = [driver.reserve(0, "", hold={"usd": 30}) for _ in range(5)]
+    assert [each.allowed for each in decisions] == [True, True, True, False, False]
+
+
+def test_resetting_the_budget_without_a_user_corrects_the_clusters() -> None:
+    driver = Driver(cluster={"usd_per_day": 200})
+    driver.call(Usage(1_000, cost_usd=100), "")
+    driver.call(Usage(1_000, cost_usd=4), "ann")
+    request = ResetQuotaBalanceRequest(scope="no-user")
+    driver.begin(request)
+    driver.ledger.reset(request)
+    driver.commit()
+    assert levels(driver) == (2, 0)
+
+
+def test_no_row_names_the_tasks_without_a_user_during_an_upgrade() -> None:
+    """An older worker may host the ledger next."""
+    driver = Driver()
+    driver.ledger = Ledger(cluster_version=lambda: 0)
+    assert driver.reserve(0, "", hold={"usd": 101}).allowed
+    assert "no-user" not in str(driver.rows)
