@@ -60,4 +60,4 @@ def hog(ctx: Context, size_mb: int, hold_s: float = 0) -> int:
 async def hog_before_step(ctx: Context, size_mb: int, hold_s: float) -> int:
     kept = await asyncio.to_thread(lambda: b"x" * (size_mb << 20))
     await asyncio.sleep(hold_s)
-    return await ctx.step("count", lambda: len(kept) >> 20)
+    return await ctx.step("count", int, len(kept) >> 20)

@@ -66,6 +66,10 @@ async def save_memories() -> None:
     await asyncio.Event().wait()
 
 
-@app.task
-async def hasty() -> None:
+async def start_saving() -> None:
     _background.add(asyncio.create_task(save_memories()))
+
+
+@app.task
+async def hasty(ctx: Context) -> None:
+    await ctx.step("start", start_saving)

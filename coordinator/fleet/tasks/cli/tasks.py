@@ -319,6 +319,7 @@ def signal(session: Session, task_id: str, name: str, value: str, idempotency_ke
     """Send a value to a task's `ctx.wait_for(NAME)`.
 
     The value defaults to true. It is kept if the task is not waiting yet. `tasks show` says what a task waits for.
+    A wait with a prompt takes only true or false, unless it asks for another type.
 
     \b
     Examples:
