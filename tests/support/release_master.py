@@ -63,6 +63,6 @@ if __name__ == "__main__":
     older = {name: handler for name, handler in part.PART.handlers[1].items() if name != "set_job_paused"}
     part.PART = replace(part.PART, handlers={**part.PART.handlers, 1: older})
     if sys.argv.pop(1) == "new":
-        machine.CLUSTER_VERSION = NEW_VERSION  # type: ignore[attr-defined]
+        machine.CLUSTER_VERSION = NEW_VERSION
         features.FEATURES += (features.Feature("pauser", "__main__:MACHINE", "__main__:CONTROL", "__main__:SERVER"),)
     main()
