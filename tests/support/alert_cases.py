@@ -77,6 +77,7 @@ CASES = [
     Case("tasks_expired", "pool/gpt", "expired_dead_letters", 0, 1, 1, "warning", WARN),
     Case("residents_failing", "pool/gpt", "residents_failing", 0, 1, 1, "warning", WARN),
     Case("residents_nearly_full", "pool/gpt", "residents_nearly_full", 0, 1, 0, "warning", WARN),
+    Case("model_calls_uncharged", "pool/gpt", "gpt_unattributed_per_min", 0, 1, 2, "warning", WARN),
     Case("summaries_failing", "pool/gpt", "summary_failures", 2, 3, 1, "warning", WARN),
     Case("tasks_in_outage", "pool/gpt", "tasks_throttled", 0, 1, 5, "warning", WARN, (("throttled_slots", 0),)),
     Case("provider_unavailable", "pool/gpt", "throttled_time", 20_000, 20_001, 1, "critical", PAGE),

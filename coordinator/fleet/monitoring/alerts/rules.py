@@ -263,6 +263,15 @@ _BUILT_IN = (
         "A resident's files are near their limit, at which its turns fail. See `clusterctl residents list`; "
         "delete files with `clusterctl residents run`, or raise workspace.bytes_max or workspace.files_max.",
     ),
+    # The metric covers a minute, so a startup hook's single call does not fire it.
+    _rule(
+        "model_calls_uncharged",
+        "gpt_unattributed_per_min > 0",
+        "pool",
+        2,
+        "Some model calls count towards no budget. Make them in a task, with a client that is metered or inside "
+        "ctx.quota.reserve, or set llm.refuse_unattributed.",
+    ),
     # Ten users' default budgets. A budget for each user does not bound the total if strangers can sign up.
     _rule(
         "daily_cost_high",
