@@ -40,7 +40,7 @@ async def _tasks(view: View) -> Context:
     errors = {}
     if view.user.may("TaskService/GetTask"):  # An error can quote a payload.
         pages = [context["dead"]]
-        if context["tasks"] and any(task.state == "failed" for task in context["tasks"].tasks):
+        if context["tasks"] and any(task.state in ("failed", "expired") for task in context["tasks"].tasks):
             wanted = {"since_ms": since_ms, "until_ms": until_ms, "limit": TASKS_READ, "allow_partial": True}
             pages.append(await view.read(cluster.queues.dead, interval_s=SLOW_REFRESH_S, **wanted))
         errors = {task.id: task.error for page in pages if page for task in page.tasks}
