@@ -89,7 +89,7 @@ CONFINED = {
     "a mail's DKIM signature": "integration/worker_agent/channels/test_email.py",
     "an image, or the encoding of a text": "integration/worker_agent/sdk/llm/test_attachments.py",
     "a PDF or a Word file": "integration/worker_agent/sdk/llm/test_long_threads.py",
-    "a task's arguments, against their schema": "integration/trust/test_hostile_load.py",
+    "a task's arguments, against their schema and for their digest": "integration/trust/test_hostile_load.py",
     "the estimate that sends arguments to that process": "property/test_argument_cost.py",
     # In another process, which has only one user's work.
     "large values that a handler decodes": "unit/worker_agent/sdk/test_costly_values.py",

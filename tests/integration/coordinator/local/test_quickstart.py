@@ -169,6 +169,7 @@ def test_second_start_keeps_the_data(prepared: Path, tmp_path: Path) -> None:
     first = Running(prepared, tmp_path / "first.log")
     try:
         assert re.search(r"gateway +http://127.0.0.1:[1-9]", first.wait_for("Ctrl-C stops everything"))
+        assert "each user has usd_per_day=10 " in first.log.read_text()
         assert "you said 'hi'" in first.submit_printed_task()
         ((url, secret),) = re.findall(r"(http://\S+)/login#(\S+)", first.wait_for("signs you in once"))
         assert "(operator)" in Visitor(url).sign_in(secret).get("/").text

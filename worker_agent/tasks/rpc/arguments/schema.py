@@ -89,7 +89,12 @@ def _answer(schema: str | None, text: str | CompressedText) -> str | bytes:
         whole = text if isinstance(text, str) else text.expand()
     except CorruptData, UnicodeError:
         return "expected a JSON object in UTF-8"
-    return digest_arguments(whole) if schema is None else find_problem(schema, whole, may_backtrack=True)
+    if schema is not None:
+        return find_problem(schema, whole, may_backtrack=True)
+    try:
+        return digest_arguments(whole)
+    except RecursionError:  # The decoder takes deeper nesting than the encoder.
+        return b""
 
 
 def serve() -> None:
