@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 import requests
@@ -100,8 +101,9 @@ async def test_no_method_that_a_reader_may_call_has_it(cluster: LocalCluster, tm
         address, role = address_of(cluster, daemon)
         async with open_channel(address, channel_options(), reader, role) as channel:
             for method in methods:
+                call: Any = channel.unary_stream(method)  # A unary reply is a stream of one.
                 try:
-                    replies = [each async for each in channel.unary_stream(method)(b"", timeout=WAIT_S)]
+                    replies = [each async for each in call(b"", timeout=WAIT_S)]
                     texts[f"{daemon} {method.rpartition('/')[2]}"] = repr(replies)
                 except aio.AioRpcError as error:  # The daemon does not serve it, or it needs arguments.
                     texts[f"{daemon} {method}"] = str(error.details())
