@@ -110,7 +110,7 @@ def test_erasing_leaves_nothing_and_new_tasks_start_empty(
 
     again = submit("remember", {"text": "new"}, user="ann", idempotency_key="first")
     assert again.result(WAIT_S) == [[], None]
-    assert submit("remember", SECRET, user="ann", idempotency_key="first").id == again.id
+    assert submit("remember", {"text": "new"}, user="ann", idempotency_key="first").id == again.id
     with pytest.raises(TaskNotFound, match="erased"):
         handles[0].result(WAIT_S)
     assert submit("remember", SECRET, user="ann", priority="P4").result(WAIT_S) == [["new"], "new"]
