@@ -173,7 +173,10 @@ def render_haproxy(edge: Edge) -> str:
     public_tls = f' ssl crt "{edge.certificate}" alpn http/1.1' if edge.certificate else ""
     backend_tls = ""
     if edge.backends_use_tls:
-        backend_tls = f' ssl verify required ca-file "{edge.ca_file}" verifyhost {edge.server_name}'
+        backend_tls = f' ssl verify required ca-file "{edge.ca_file}"'
+        # From 3.3 on, HAProxy would otherwise send the caller's Host as SNI, and check the certificate against that.
+        # Health checks send no SNI, so they need verifyhost.
+        backend_tls += f" sni str({edge.server_name}) verifyhost {edge.server_name}"
     # HAProxy 2.6.12 ignores tcp-ut on the line `default-server`.
     servers = [f"server {each.id} {each.address} weight {each.weight} tcp-ut 10s" for each in edge.backends]
     server_options = f"pool-purge-delay 60s init-addr libc,none{backend_tls}"

@@ -108,6 +108,8 @@ async def test_no_request_fails_while_instances_leave(tmp_path: Path, executable
         for proxy in proxies:
             stack.enter_context(proxy.running(*(["--certificate", str(pem)] if scheme == "https" else [])))
         headers = {"Authorization": f"Bearer {client.tokens.create('web', allow_no_user=True)}"}
+        # Not localhost, which the gateways' certificates name: HAProxy 3.3 would check them against this by default.
+        headers["Host"] = "agents.example.com"
         async with aiohttp.ClientSession(headers=headers, connector=aiohttp.TCPConnector(ssl=trust)) as http:
             traffic = Traffic(http, scheme)
             await asyncio.gather(*map(traffic.check_streaming, proxies))

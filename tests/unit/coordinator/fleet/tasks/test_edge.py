@@ -97,3 +97,11 @@ def test_haproxy_takes_over_the_relays_of_0_1_0_once() -> None:
     new = render_haproxy(Edge(select(a={}), old_relays=find_old_relays(old)))
     assert f"    bind {relay}\n" in new
     assert find_old_relays(new) == ()
+
+
+def test_haproxy_names_the_gateways_and_not_the_caller_s_host() -> None:
+    """From 3.3 on, it would verify a gateway against the public host name, and answer every request with 503."""
+    edge = Edge(select(a={"gateway_tls": True}), ca_file="/ca.crt", server_name="worker.prod.coordinator")
+    lines = [line for line in render_haproxy(edge).splitlines() if "ssl verify" in line]
+    assert lines
+    assert all("sni str(worker.prod.coordinator) verifyhost worker.prod.coordinator" in line for line in lines)
