@@ -11,6 +11,7 @@ import click
 
 from coordinator.api.v1.backup_pb2 import BackupDestination
 from coordinator.client import ClusterClient
+from coordinator.common.config.gateway import describe_tls_choice, lacks_tls_choice
 from coordinator.common.config.loader import MissingConfigFile, find_daemon_config, load, read_text
 from coordinator.common.config.sections.scaling import ShardScalingSettings, describe_unknown_pool
 from coordinator.common.config.settings import ClusterConfig
@@ -30,9 +31,11 @@ from coordinator.local.errors import LocalError
 def summary(path: str, config: ClusterConfig) -> str:
     """Summarize a valid configuration in one line."""
     masters = ", ".join(f"{master.id} at {master.grpc_address}" for master in config.masters)
+    placement = config.placement
+    replicas = f"up to {placement.replicas_max}" if placement.follows_workers else placement.replicas
     return (
         f"{path}: valid; cluster {config.name!r}, masters {masters or 'none'}, "
-        f"{config.placement.shards} shards with {config.placement.replicas} replicas, "
+        f"{placement.shards} shards with {replicas} replicas, "
         f"{len(config.cron.jobs)} cron jobs, {config.discovery.backend} discovery"
     )
 
@@ -67,7 +70,7 @@ def check(session: Session, file: Path | None) -> int:
     except OSError as error:
         found, problems = None, [f"{file}: {error.strerror or error}"]
     if found is not None:
-        problems = [f"{source}: {error}" for error in _check_pools(session, found)]
+        problems = [f"{source}: {error}" for error in (*_check_gateways(session, found), *_check_pools(session, found))]
 
     def text() -> str:
         if found is not None and not problems:
@@ -76,6 +79,17 @@ def check(session: Session, file: Path | None) -> int:
 
     session.show({"file": source, "valid": not problems, "problems": list(problems)}, text)
     return 1 if problems else 0
+
+
+def _check_gateways(session: Session, found: ClusterConfig) -> list[str]:
+    """Return an error if a worker would not start for lack of `gateway_tls`."""
+    undecided = [each for each in found.workers or [found.worker] if lacks_tls_choice(each, found.masters)]
+    for worker in undecided:
+        if worker.app:
+            return [describe_tls_choice(worker.id)]
+    if undecided:  # The app may come from the command line.
+        session.say(f"if a worker is given an app: {describe_tls_choice('')}")
+    return []
 
 
 def _check_pools(session: Session, found: ClusterConfig) -> list[str]:

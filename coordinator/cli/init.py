@@ -71,15 +71,18 @@ def machines(session: Session, directory: Path, hosts: tuple[str, ...], masters:
     """Create a configuration, and a bundle of keys for each machine.
 
     Every host runs a worker, and the first three or five also run a master. Shards have three replicas, and a write
-    needs two. Repeating the same command changes nothing.
+    needs two. The gateways serve HTTPS. Repeating the same command changes nothing.
 
     \b
     Examples:
       clusterctl init machines ~/prod 10.0.0.1 10.0.0.2 10.0.0.3 --app my_agent:app
     """
     path = directory / "cluster.toml"
-    tasks = TaskSettings(hash_seed=load(path).tasks.hash_seed) if path.is_file() else TaskSettings.of_new_cluster()
-    config = replace(_production_config(name, hosts, int(masters), app), tasks=tasks)
+    config = _production_config(name, hosts, int(masters), app)
+    if path.is_file():
+        saved = load(path)
+        worker = replace(config.worker, gateway_tls=saved.worker.gateway_tls)
+        config = replace(config, tasks=TaskSettings(hash_seed=saved.tasks.hash_seed), worker=worker)
     text = render(config).encode()
     is_repeat = (
         path.is_file()
@@ -185,7 +188,8 @@ def _production_config(name: str, hosts: tuple[str, ...], masters: int, app: str
         masters=tuple(master_at(f"m{number}", host) for number, host in enumerate(hosts[:masters], 1)),
         placement=PlacementSettings(replicas=REPLICAS),
         state=StateSettings(min_in_sync=2),
-        worker=WorkerSettings(app=app, stop_grace_s=30.0),
+        tasks=TaskSettings.of_new_cluster(),
+        worker=WorkerSettings(app=app, gateway_tls=True, stop_grace_s=30.0),
     )
     validate(config)
     return config

@@ -314,6 +314,8 @@ FEATURES: tuple[Feature, ...] = (
 
 TASK_LAYER = "worker_agent.tasks.foundation:open_task_layer"
 """What runs tasks on a worker's shards. See `worker_agent.cluster.task_layer`."""
+JOINING_TLS = "coordinator.fleet.tasks.edge.scheme:tls_of_joining_worker"
+"""Chooses `gateway_tls` for a worker that joins, from the gateways in the task catalog."""
 DEPLOYED_LLM = "coordinator.apps.deployments.restoring:deployed_llm"
 """The function that finds the [llm] of a restored machine in its backup."""
 

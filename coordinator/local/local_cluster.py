@@ -22,7 +22,13 @@ from coordinator.client import ClusterClient
 from coordinator.common.config.loader import render
 from coordinator.common.config.sections.backup import BackupSettings
 from coordinator.common.config.sections.tasks import TaskSettings
-from coordinator.common.config.settings import ClusterConfig, DiscoverySettings, MasterSettings, WorkerSettings
+from coordinator.common.config.settings import (
+    ClusterConfig,
+    DiscoverySettings,
+    MasterSettings,
+    PlacementSettings,
+    WorkerSettings,
+)
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.files import write_durably
 from coordinator.common.runtime.local_instances import stop_instances
@@ -66,6 +72,7 @@ def make_config(masters: int, workers: int, discovery: DiscoverySettings | None 
     return ClusterConfig(
         name="local",
         backup=BackupSettings(warn_if_missing=False),
+        placement=PlacementSettings(replicas=2),
         tasks=TaskSettings.of_new_cluster(),
         discovery=discovery or DiscoverySettings(),
         masters=tuple(

@@ -152,7 +152,11 @@ class Machine:
     def at_host(self, config: ClusterConfig, host: str) -> ClusterConfig:
         """Add this machine's daemons to a configuration, or move them to another address. Raises ConfigError."""
         worker = next((each for each in config.workers if each.id == self.worker_id), None)
-        worker = worker or replace(config.worker, id=self.worker_id, gateway_tls=True)
+        if worker is None:
+            # One gateway with TLS would make the proxy leave out all those of a cluster that has turned it off.
+            choices = {each.gateway_tls for each in (config.worker, *config.workers)}
+            has_tls = True in choices or False not in choices
+            worker = replace(config.worker, id=self.worker_id, gateway_tls=has_tls)
         for kind, port in WORKER_PORTS.items():
             addresses = {f"{kind}_address": join_address(host, port), f"{kind}_bind": _bind(host, port)}
             worker = replace(worker, **addresses)  # type: ignore[arg-type]

@@ -70,8 +70,8 @@ def default_config(*, is_full: bool, has_standard_ports: bool) -> ClusterConfig:
     config = ClusterConfig(name="quickstart", masters=masters, backup=BackupSettings(warn_if_missing=False))
     if is_full:
         # People add and remove workers here to watch shards move, and have no traffic that a cooldown would protect.
-        return replace(config, placement=PlacementSettings(move_cooldown_s=0.0))
-    return replace(config, masters=masters[:1], placement=PlacementSettings(replicas_follow_workers=True))
+        return replace(config, placement=PlacementSettings(replicas=2, move_cooldown_s=0.0))
+    return replace(config, masters=masters[:1], placement=PlacementSettings(replicas=2, replicas_follow_workers=True))
 
 
 def with_example_jobs(config: ClusterConfig) -> ClusterConfig:

@@ -12,12 +12,14 @@ import subprocess
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import psutil
 
-from coordinator.common.config.env_file import with_variables
+from coordinator.common.config.env_file import read_env_file, with_variables
+from coordinator.common.config.gateway import check_tls_choice
+from coordinator.common.config.loader import load, worker_settings
 from coordinator.common.console.output import echo
 from coordinator.common.runtime.join_token import JOIN_TOKEN_VARIABLE
 from coordinator.local.apparmor import prepare_sandbox
@@ -29,6 +31,7 @@ PREFIX = Path("/opt/fleet-coordinator")
 SETTINGS = Path("/etc/fleet-coordinator")
 RELOAD_SCRIPT = Path(__file__).with_name("reload.sh")
 ID_VARIABLES = {"master": "COORDINATOR_ID", "worker": "WORKER_AGENT_ID"}
+GATEWAY_ADDRESS = "0.0.0.0:7501"
 START_TIMEOUT_S = 90.0
 STOP_TIMEOUT_S = 225
 """A worker that joins has no configuration yet. With that of `clusterctl init machines`, it needs up to 125 s."""
@@ -59,7 +62,7 @@ ProtectControlGroups=yes
 Environment=PWD={PREFIX}/app
 Environment=CLUSTER__WORKER__GRPC_ADDRESS=0.0.0.0:7301
 Environment=CLUSTER__WORKER__HTTP_ADDRESS=0.0.0.0:7401
-Environment=CLUSTER__WORKER__GATEWAY_ADDRESS=0.0.0.0:7501
+Environment=CLUSTER__WORKER__GATEWAY_ADDRESS={GATEWAY_ADDRESS}
 ExecStart={PREFIX}/current/bin/worker-agent --env-file {SETTINGS}/worker.env $OPTIONS
 ExecReload=+{PREFIX}/reload
 AppArmorProfile=-fleet-worker
@@ -84,7 +87,7 @@ def installed_roles() -> list[str]:
 def install(*, bundle: Path | None, joining: JoiningWorker | None, variables: Mapping[str, str]) -> None:
     """Point the services at this Python environment, and start those of `bundle` or `joining`.
 
-    Raises LocalError or OSError.
+    Raises CoordinatorError or OSError.
     """
     if os.geteuid() != 0:
         raise LocalError("--separate-accounts needs root; run it with sudo")
@@ -96,6 +99,8 @@ def install(*, bundle: Path | None, joining: JoiningWorker | None, variables: Ma
     elif not installed_roles():
         raise LocalError("the first installation needs a --bundle from `clusterctl init machines`, or --join and --id")
     _check_existing(ids, bundle)
+    if not ids and "worker" in installed_roles():
+        _check_next_start(variables)
 
     os.umask(0o022)
     _run(["systemd-sysusers", "--inline", *_ACCOUNTS], "creating the accounts")
@@ -171,6 +176,17 @@ def _check_existing(ids: dict[str, str], bundle: Path | None) -> None:
         if existing != daemon_id or (bundle and (bundle / role / key).read_bytes() != (directory / key).read_bytes()):
             advice = f"check the arguments, or stop fleet-{role} and move {directory.parent} away"
             raise LocalError(f"this machine already has {role} {existing}, with another key; {advice}")
+
+
+def _check_next_start(variables: Mapping[str, str]) -> None:
+    """Raise ConfigError if this version would refuse the worker's configuration, while the old one is still linked."""
+    environment = {**read_env_file(SETTINGS / "worker.env"), **variables}
+    if "WORKER_AGENT_JOIN" in environment:
+        return  # It fetches its configuration at the start.
+    environment.setdefault("CLUSTER__WORKER__GATEWAY_ADDRESS", GATEWAY_ADDRESS)
+    config = load(SETTINGS / "cluster.toml", environment)
+    worker = worker_settings(config, environment[ID_VARIABLES["worker"]])
+    check_tls_choice(replace(worker, app=environment.get("WORKER_AGENT_APP", worker.app)), config.masters)
 
 
 def _use_this_environment() -> None:

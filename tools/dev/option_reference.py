@@ -25,14 +25,14 @@ MAIN_OPTIONS = {
     "security.directory": "To keep the certificates elsewhere.",
     "discovery.backend": "To use Consul.",
     "discovery.consul.address": "When the Consul agent is not at its usual address.",
-    "placement.replicas": "Before the first start, to 3, if data must survive the loss of two workers.",
-    "state.min_in_sync": "To 2, with three replicas, if no acknowledged write may depend on one disk.",
+    "placement.replicas": "Before the first start, for a fixed number of replicas, or for more than three.",
+    "state.min_in_sync": "To 2, with a fixed number of replicas, if no acknowledged write may depend on one disk.",
     "placement.shards": "Before the first start, if more than about eight workers will hold data.",
     "worker.app": "To run your application.",
     "worker.zone": "When workers are in several racks or zones that can fail separately.",
     "worker.grpc_address": "To give a worker a fixed port, as a firewall needs.",
     "worker.gateway_address": "To give HTTP callers a fixed port.",
-    "worker.gateway_tls": "When HTTP callers or a proxy reach the gateway over a network.",
+    "worker.gateway_tls": "Always, unless the gateway listens only on loopback.",
     "worker.gateway_origins": "When your web pages call the gateway directly.",
     "worker.hidden_paths": "When the workers' machines hold secrets that handlers must not read.",
     "sign_in": "When users should call with the tokens of your own sign-in service.",
@@ -157,7 +157,7 @@ def _render_table(cls: Any, path: str, defaults: Any = None, is_array: bool = Fa
         if option.name not in descriptions:
             raise ValueError(f"{cls.__name__}.{option.name} has no docstring; add one for {OPTION_REFERENCE}")
         value = getattr(defaults, option.name, option.default)
-        default = "required" if value is dataclasses.MISSING else f"`{_format(option.dump(value))}`"
+        default = _describe_default(option, value)
         row = f"| `{option.key}` | {_describe_values(option)} | {default} | {_to_markdown(descriptions[option.name])} |"
         if table in _MAIN_TABLES or f"{table}.{option.key}" in MAIN_OPTIONS:
             main_rows.append(row)
@@ -170,6 +170,12 @@ def _render_table(cls: Any, path: str, defaults: Any = None, is_array: bool = Fa
     for option in list_options(cls):
         if option.table_class:
             yield from _render_subtable(option, f"{path}.{option.key}".lstrip("."))
+
+
+def _describe_default(option: Option, value: Any) -> str:
+    if value is dataclasses.MISSING:
+        return "required"
+    return "unset" if value is None else f"`{_format(option.dump(value))}`"
 
 
 def _render_subtable(option: Option, path: str) -> Iterator[str]:

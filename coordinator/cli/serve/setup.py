@@ -17,6 +17,8 @@ from coordinator.cli.removal import Daemons, remove_daemons
 from coordinator.cli.serve.release import import_current_release
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import LOOPBACK, check_address, join_address, split_address
+from coordinator.common.config.env_file import read_env_file
+from coordinator.common.config.gateway import TLS_VARIABLE, check_tls_choice
 from coordinator.common.config.loader import load, master_settings, worker_settings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.output import echo
@@ -76,6 +78,7 @@ def prepare(
     if app:
         config = with_app(config, app)
     _check_app(machine, config, saved=saved, install=install)
+    _check_gateway(machine, config)
     if not is_service_running:
         check_not_in_use(directory, config, [machine.master_id, machine.worker_id])
         _check_saved_host(machine, config)
@@ -134,6 +137,13 @@ def _check_app(machine: Machine, config: ClusterConfig, *, saved: ClusterConfig 
         # A machine that joins gets the code and its variables from the cluster. Its worker reports any failure.
         if saved or not machine.has_joined:
             inspect_app(app)
+
+
+def _check_gateway(machine: Machine, config: ClusterConfig) -> None:
+    """Raise ConfigError if the worker would refuse its gateway, before a running service is replaced."""
+    saved_variables = read_env_file(machine.env_path) if machine.env_path.exists() else {}
+    if TLS_VARIABLE not in {**os.environ, **saved_variables}:
+        check_tls_choice(worker_settings(config, machine.worker_id), config.masters)
 
 
 def _joining_name(host: str) -> str:

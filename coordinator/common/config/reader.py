@@ -74,7 +74,7 @@ class Reader:
                 value = self._read_value(option, table[option.key], path, value)
             elif value is dataclasses.MISSING:
                 self._report.reject(path, "is required; add it")
-            elif not (option.is_secret or option.table_class):
+            elif not (option.is_secret or option.table_class or value is None):
                 self._report.values[path] = value
             # A value inherited from another table is compared there.
             if option.key in table or value == option.default:

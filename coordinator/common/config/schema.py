@@ -18,6 +18,8 @@ class Option:
     def __init__(self, field: dataclasses.Field[Any], hint: Any) -> None:
         self.name = self.key = field.name
         self.type, *self.annotations = get_args(hint) if get_origin(hint) is Annotated else (hint,)
+        if self.type == bool | None:  # TOML has no null, so None stands for a key that is left out.
+            self.type = bool
         self.default: Any = field.default_factory() if callable(field.default_factory) else field.default
         self.is_secret = not field.repr
         self.is_array = get_origin(self.type) is tuple
@@ -72,7 +74,7 @@ def to_table(settings: Any, base: Any = None, complete: bool = False, omit_secre
     table: Table = {}
     for option in list_options(settings.__class__):
         value, default = getattr(settings, option.name), getattr(base, option.name, option.default)
-        if (value == default and not complete) or (option.is_secret and value in omit_secrets):
+        if value is None or (value == default and not complete) or (option.is_secret and value in omit_secrets):
             continue
         if not option.table_class:
             table[option.key] = option.dump(value)

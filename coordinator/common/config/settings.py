@@ -168,6 +168,10 @@ class SessionSettings:
         return replace(self, heartbeat_s=factor * self.heartbeat_s, suspect_s=factor * self.suspect_s)
 
 
+AUTOMATIC_REPLICAS_MAX = 3
+"""With three, a write can need two disks, and still succeed while one machine is down."""
+
+
 @dataclass(frozen=True, slots=True)
 class PlacementSettings:
     """Placement of shards and cron jobs on workers."""
@@ -175,8 +179,9 @@ class PlacementSettings:
     shards: Annotated[int, Range(1, 65_536)] = 64
     """Initial shard count, and the lower limit for automatic merges. Eight shards per worker are enough for an even
     load, and more of them use more CPU time."""
-    replicas: Annotated[int, Range(1, 7)] = 2
-    """Initial number of replicas per shard. Change it later with `clusterctl rebalance set --replicas`."""
+    replicas: Annotated[int, Range(0, 7)] = 0
+    """Initial number of replicas per shard. 0 means up to three, as with `replicas_follow_workers`. Change it later
+    with `clusterctl rebalance set --replicas`."""
     replicas_follow_workers: bool = False
     """Let the number of replicas grow with the number of machines, up to `replicas`. Only a new cluster reads this. Up
     to three machines each have a replica of every shard. With more, all but one have. Once there are three replicas, a
@@ -207,6 +212,16 @@ class PlacementSettings:
     memory_percent_max: Annotated[float, Range(1, 100)] = 80.0
     """Move shards, one at a time, off a worker whose machine uses more than this share of its memory; 100 disables
     this."""
+
+    @property
+    def replicas_max(self) -> int:
+        """The number of replicas that a new cluster has once it has enough machines."""
+        return self.replicas or AUTOMATIC_REPLICAS_MAX
+
+    @property
+    def follows_workers(self) -> bool:
+        """Whether a new cluster's number of replicas depends on its number of machines."""
+        return self.replicas_follow_workers or not self.replicas
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,9 +255,10 @@ class StateSettings:
     slow_replica_s: Annotated[float, Range(0.01, 600)] = 0.1
     """Move replicas off a worker whose disk syncs or round trips take longer than this, and five times as long as on
     the other machines. Raise it if you keep a replica in a distant region on purpose."""
-    min_in_sync: Annotated[int, Range(1, 7), Compare("at most", "placement.replicas")] = 1
-    """In-sync replicas required to accept and acknowledge a write. With 2, every acknowledged write survives the
-    permanent loss of a worker. With 1, writes continue when a single copy is left."""
+    min_in_sync: Annotated[int, Range(1, 7)] = 1
+    """In-sync replicas required to accept and acknowledge a write; at most the number of replicas. With 2, every
+    acknowledged write survives the permanent loss of a worker. With 1, writes continue when a single copy is left.
+    Where the replicas follow the machines, a write needs two of three in any case."""
     user_keys_max: Annotated[int, Range(1, 10_000_000)] = 10_000
     """Keys per user. A log is one key, however long it is."""
     user_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 2_147_483_648
@@ -253,6 +269,13 @@ class StateSettings:
     confirm that the key range is fully replicated elsewhere."""
     scrub_interval_s: Annotated[float, Range(0, 366 * DAY_S)] = 86_400.0
     """Time for one background pass over all checksums; 0 disables scrubbing. Corrupt replicas are copied again."""
+
+    def check(self, report: Report, path: KeyPath) -> None:
+        """Require enough replicas for a write."""
+        other = ("placement", "replicas")
+        replicas = report.values.get(other) or AUTOMATIC_REPLICAS_MAX
+        if report.is_valid(other) and self.min_in_sync > replicas:
+            report.reject((*path, "min_in_sync"), f"must be at most {replicas} because {report.describe(other)}", other)
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,8 +306,9 @@ class WorkerSettings:
     """Address to listen on, if it differs from gateway_address."""
     peer_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
     """Address to listen on, if it differs from peer_address."""
-    gateway_tls: bool = False
-    """Serve the gateway over HTTPS with the worker's certificate."""
+    gateway_tls: bool | None = None
+    """Serve the gateway over HTTPS with the worker's certificate. A worker whose gateway listens beyond loopback does
+    not start until this is set, to true or false. On loopback, unset means plain HTTP."""
     gateway_origins: Annotated[tuple[str, ...], ORIGIN] = ()
     """Origins whose pages may call the gateway from a browser (CORS), such as ["https://app.example.com"]."""
     labels: StringMap = ()

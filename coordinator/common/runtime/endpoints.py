@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from coordinator.common.config.addresses import LOOPBACK, is_loopback, is_wildcard, join_address, split_address
+from coordinator.common.config.gateway import check_tls_choice
 from coordinator.common.config.settings import AUTOMATIC_ADDRESS, MasterSettings, WorkerSettings
 from coordinator.common.model.errors import ConfigError
 
@@ -52,6 +53,7 @@ def check_master(master: MasterSettings, masters: Sequence[MasterSettings]) -> N
 
 def worker_endpoints(worker: WorkerSettings, masters: Sequence[MasterSettings]) -> dict[str, WorkerPort]:
     """Return the endpoints "grpc" and "http", and "gateway" and "peer" if it has them. Raises ConfigError."""
+    check_tls_choice(worker, masters)
     remote, endpoints, ip_here = _remote_addresses(masters, "grpc"), dict[str, WorkerPort](), ""
     kinds = ["gateway"] * bool(worker.app and worker.gateway_address) + ["peer"] * (not worker.stateless)
     for kind in ("grpc", "http", *kinds):

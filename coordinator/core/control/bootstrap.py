@@ -34,7 +34,7 @@ class BootstrapControl:
         """Propose the bootstrap if it is still needed. Retries use the same cluster id."""
         if self._state.cluster_id:
             return Reaction()
-        replicas, follows = self._config.placement.replicas, self._config.placement.replicas_follow_workers
+        replicas, follows = self._config.placement.replicas_max, self._config.placement.follows_workers
         settings = ClusterSettings(replicas=replicas, replicas_max=replicas if follows else 0)
         bootstrap = command_pb2.BootstrapCluster(
             cluster_id=self._cluster_id, shards=self._config.placement.shards, settings=settings_to_proto(settings)

@@ -109,7 +109,7 @@ class ClusterReads:
         inputs = StatusInputs(
             masters=masters,
             now_ms=self._master.clock.wall_ms(),
-            replicas_in_file=self._master.config.placement.replicas,
+            replicas_in_file=self._master.config.placement.replicas or None,
             uses_discovery=discovery.backend == "consul",
             healthy=view.ids if view.known else None,
             discovery_refusal=view.refusal,

@@ -1,4 +1,4 @@
-"""Six network hosts that `init machines` has set up, and users who chat with them. All settings are defaults."""
+"""Six network hosts that `init machines` has set up, and users who chat with them. The gateways have no TLS."""
 
 from __future__ import annotations
 
@@ -145,6 +145,7 @@ def start(directory: Path, host: int, cgroups: Path | None, slow_sync_library: P
     if role == "worker":  # As in its systemd unit.
         ports = {"GRPC": 7301, "HTTP": 7401, "GATEWAY": 7501}
         variables |= {f"CLUSTER__WORKER__{name}_ADDRESS": f"0.0.0.0:{port}" for name, port in ports.items()}
+        variables["CLUSTER__WORKER__GATEWAY_TLS"] = "false"  # Each request of `Load` would pay for a handshake.
     if (clock := directory.parent / f"clock{host}").exists():  # The offset of its wall clock, for libfaketime.
         variables["FAKETIME_TIMESTAMP_FILE"] = str(clock)
     if slow_sync_library:

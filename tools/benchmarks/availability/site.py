@@ -125,7 +125,11 @@ def _configure(config: ClusterConfig) -> ClusterConfig:
     """Keep three copies, of which two must have a write, as the guides do. All timeouts have their defaults."""
     consul = ConsulSettings(address=f"{address_of(OPERATOR)}:{DEFAULT_PORTS[0]}")
     worker = WorkerSettings(
-        app=f"{MODULE}:app", grpc_address="0.0.0.0:7301", http_address="0.0.0.0:7401", gateway_address="0.0.0.0:7501"
+        app=f"{MODULE}:app",
+        grpc_address="0.0.0.0:7301",
+        http_address="0.0.0.0:7401",
+        gateway_address="0.0.0.0:7501",
+        gateway_tls=False,
     )
     return replace(
         config,

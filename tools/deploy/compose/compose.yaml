@@ -124,16 +124,22 @@ services:
     entrypoint: [clusterctl]
     volumes: ["admin:/data"]
 
-  # Keeps nginx's list of gateways current.
+  # Keeps nginx's list of gateways current, and gives it the CA that verifies them.
   upstreams:
     <<: *fleet
-    command: clusterctl lb watch nginx --file /upstreams/agents.conf ${PROXY_OPTIONS:-}
+    command:
+      - sh
+      - -ec
+      - |
+        install -m 644 /data/certificates/authority.crt /upstreams/authority.crt
+        exec clusterctl lb watch nginx --file /upstreams/agents.conf --ca-file /upstreams/authority.crt ${PROXY_OPTIONS:-}
     volumes: ["proxy:/data", "upstreams:/upstreams"]
 
   loadbalancer:
     <<: *service
     image: nginx:1.28-alpine
-    ports: ["80:80", "443:443"]
+    # Plain HTTP would expose bearer tokens, so it stays on this host. Port 443 needs a certificate in PROXY_OPTIONS.
+    ports: ["${PROXY_HTTP_ADDRESS:-127.0.0.1}:80:80", "443:443"]
     command:
       - sh
       - -c

@@ -17,6 +17,7 @@ RUN apt-get update && apt-get install -y --no-install-recommends bubblewrap curl
 RUN groupadd --gid 10001 fleet && useradd --uid 10001 --gid fleet --home-dir /data fleet \
     && install -d -o fleet -g fleet /data
 COPY --from=build /opt/venv /opt/venv
+# gateway_tls is left to the configuration, which a variable here would override. Without it, a worker does not start.
 ENV PATH=/opt/venv/bin:/usr/local/bin:/usr/bin:/bin \
     HOME=/data \
     CLUSTER__CLUSTER__DATA_DIRECTORY=/data \

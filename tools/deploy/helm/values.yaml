@@ -63,4 +63,8 @@ workers:
 
 gateway:
   type: ClusterIP
-  port: 80
+  # Whether the gateways serve HTTPS. Unset, a new release gets true, and an upgrade keeps what the release has.
+  # Set it if you deploy with `helm template`, as Argo CD does, for which every release is new.
+  tls:
+  # Unset for 443 with TLS, and 80 without.
+  port:

@@ -13,8 +13,10 @@ from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE, CONSISTENCY
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.enrolment_pb2_grpc import EnrolmentServiceServicer, add_EnrolmentServiceServicer_to_server
 from coordinator.api.v1.enrolment_types_pb2 import Enrolment, RevokeJoinToken
+from coordinator.common.config.gateway import is_on_network
 from coordinator.common.config.loader import render, worker_settings
 from coordinator.common.config.settings import ClusterConfig, SecuritySettings
+from coordinator.common.feature_list import JOINING_TLS, resolve
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest, Refused, Unauthenticated
 from coordinator.common.runtime.shielding import shield
 from coordinator.common.runtime.threads import in_thread
@@ -79,6 +81,9 @@ class EnrolmentService(EnrolmentServiceServicer):
                 f"worker {request.node_id} is not enrolled with this key, or was removed; join with a new token"
             )
         config = worker_config(self._master.config, request.node_id, constraints_of(enrolment))
+        if config.worker.gateway_tls is None:
+            tls = resolve(JOINING_TLS)(state, is_on_network=is_on_network(config.worker, config.masters))
+            config = replace(config, worker=replace(config.worker, gateway_tls=tls))
         return api.GetWorkerConfigResponse(toml=render(config, all_secrets=True))
 
     async def ExportMasterFiles(

@@ -51,9 +51,10 @@ def protected_like(settings: WorkerSettings, others: Sequence[WorkerSettings]) -
     """Add every protection that one of the other workers has, because the same callers and handlers reach them all."""
     workers = [settings, *others]
     hidden_paths = [path for worker in workers for path in worker.hidden_paths]
+    tls_choices = [worker.gateway_tls for worker in workers if worker.gateway_tls is not None]
     return replace(
         settings,
-        gateway_tls=any(worker.gateway_tls for worker in workers),
+        gateway_tls=any(tls_choices) if tls_choices else None,
         confine=any(worker.confine for worker in workers),
         hidden_paths=tuple(dict.fromkeys(hidden_paths)),
     )

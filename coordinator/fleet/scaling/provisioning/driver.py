@@ -15,6 +15,7 @@ from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.provisioning_types_pb2 import ReplaceInstance
+from coordinator.common.config.gateway import TLS_VARIABLE
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.join_token import JOIN_TOKEN_VARIABLE
 from coordinator.common.runtime.stopping import is_stopping
@@ -176,7 +177,7 @@ class _PoolDriver:
         """Return the settings of a new instance that `provisioner.environment` may override."""
         variables = {}
         if _has_tls_gateway(state):
-            variables["CLUSTER__WORKER__GATEWAY_TLS"] = "true"
+            variables[TLS_VARIABLE] = "true"
         config = effective_config(self._scope.config, state)
         scaling = config.scaling.pool(self._scope.pool)
         if scaling and scaling.policy == "rules" and not config.worker.slots:

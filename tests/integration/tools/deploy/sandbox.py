@@ -18,10 +18,10 @@ PUBLIC_ADDRESS = "11.0.0.1"
 class Gateway:
     """Calls the tasks of APP over HTTP, from a host."""
 
-    def __init__(self, host: Host, url: str, token: str) -> None:
+    def __init__(self, host: Host, url: str, token: str, *, curl_options: str = "") -> None:
         self.host = host
         self.url = url
-        self.curl = f"curl -sS --fail-with-body -H 'Authorization: Bearer {token.strip()}'"
+        self.curl = f"curl -sS --fail-with-body {curl_options} -H 'Authorization: Bearer {token.strip()}'"
 
     def call(self, task: str, **arguments: object) -> Any:
         """Run a task as ann and return its result."""
@@ -29,6 +29,12 @@ class Gateway:
         reply = json.loads(self.host.run(f"{self.curl} '{url}' -d {body}"))
         assert "result" in reply, reply
         return reply["result"]
+
+
+def tls_gateway(host: Host, address: str, token: str) -> Gateway:
+    """Return the gateway at `host:port` of the cluster `fleet`, whose CA `clusterctl init` has put into ~/prod."""
+    options = f"--cacert ~/prod/certificates/authority.crt --connect-to ::{address}"
+    return Gateway(host, "https://worker.fleet.coordinator", token, curl_options=options)
 
 
 def serve_public_page(host: Host) -> None:

@@ -40,11 +40,11 @@ def test_no_password_has_a_default(missing: str) -> None:
 
 @pytest.mark.full
 def test_logs_are_bounded_and_only_agents_may_create_namespaces() -> None:
-    """Also, only nginx listens beyond loopback."""
+    """Also, only the port for HTTPS is open beyond loopback."""
     for name, service in json.loads(resolve(PASSWORDS).stdout)["services"].items():
         assert service["logging"]["options"]["max-size"]
         assert any("seccomp" in each for each in service.get("security_opt", [])) == (name in AGENTS)
-        assert name == "loadbalancer" or all(port["host_ip"] == "127.0.0.1" for port in service.get("ports", []))
+        assert all(port["target"] == 443 or port["host_ip"] == "127.0.0.1" for port in service.get("ports", []))
 
 
 @pytest.fixture(scope="module")

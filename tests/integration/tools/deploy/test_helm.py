@@ -12,7 +12,7 @@ import pytest
 from tests.integration.tools.deploy.docker import STAND_INS, add_docker_host
 from tests.integration.tools.deploy.hosts import BOOT_S, DEPLOY, INSTALL_S, SYSTEM_PATH, Host, Network
 from tests.integration.tools.deploy.load import running_load
-from tests.integration.tools.deploy.sandbox import Gateway, check_sandbox, serve_public_page
+from tests.integration.tools.deploy.sandbox import check_sandbox, serve_public_page, tls_gateway
 from tests.support.samples import block
 from tests.support.servers.kubernetes_api import API_SERVER
 from tests.support.servers.programs import KUBECTL, require_program
@@ -50,12 +50,28 @@ def test_the_chart_is_valid() -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("setting", ["image=", "masters.replicas=2", "workers.replicas=2"])
+@pytest.mark.parametrize("setting", ["image=", "masters.replicas=2", "workers.replicas=2", "gateway.tls=no"])
 def test_unsafe_values_are_refused(setting: str) -> None:
     """The error names the value."""
     done = helm("template", "--set=image=agent:1", f"--set={setting}")
     assert done.returncode
     assert f": {setting.partition('=')[0]} " in done.stderr
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("options", "tls", "port"), [([], "true", 443), (["--is-upgrade", "--set=gateway.tls=false"], "false", 80)]
+)
+def test_a_new_release_gets_tls_and_an_old_one_keeps_its_scheme(options: list[str], tls: str, port: int) -> None:
+    """The masters have the variable too, and pass it on to the instances."""
+    rendered = helm("template", "--set=image=agent:1", *options).stdout
+    assert rendered.count(f'CLUSTER__WORKER__GATEWAY_TLS, value: "{tls}"') == 2
+    assert f"name: gateway, port: {port}," in rendered
+
+
+@pytest.mark.full
+def test_an_upgrade_of_a_release_that_never_chose_is_refused() -> None:
+    assert "--set gateway.tls=false" in helm("template", "--set=image=agent:1", "--is-upgrade").stderr
 
 
 @pytest.fixture(scope="module")
@@ -81,7 +97,7 @@ def check_pods(node: Host) -> None:
     keys = [f"/data/certificates/worker-{name}.key" for name in WORKERS]
     urls = ["http://fleet-master-0.fleet.svc:7201/health", "http://10.0.0.1:10256/healthz"]
     node.run(f"kubectl exec {WORKERS[0]} -- sh -ec 'test -r {keys[0]}; curl -f {' '.join(urls)}'")
-    check_sandbox(Gateway(node, "http://fleet-gateway.fleet.svc", token), keys, urls)
+    check_sandbox(tls_gateway(node, "fleet-gateway.fleet.svc:443", token), keys, urls)
 
 
 @pytest.mark.campaign

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.tools.deploy.hosts import INSTALL_S, SYSTEM_PATH, Host, Network, Volume, checkout, debian_tree
-from tests.integration.tools.deploy.sandbox import APP, PUBLIC_ADDRESS, Gateway, check_sandbox, serve_public_page
+from tests.integration.tools.deploy.sandbox import APP, PUBLIC_ADDRESS, check_sandbox, serve_public_page, tls_gateway
 from tests.support.samples import block, blocks
 from tools.dev.environment import ROOT
 
@@ -90,8 +90,8 @@ def test_the_guide_builds_a_secure_cluster(site: Site) -> None:
     first = site.machines[0]
     assert json.loads(site.run("clusterctl status -o json"))["settings"]["replicas"] == 3
     site.run("clusterctl status check")
-    assert "<server " in site.run(block("deploy/proxy.md", "IIS"))
-    assert site.run("curl -so /dev/null -w '%{http_code}' 10.0.0.2:7501/v1/tasks") == "401"
+    assert "gateway_tls" in site.workstation.run(block("deploy/proxy.md", "IIS"), 1)
+    assert site.run("curl -kso /dev/null -w '%{http_code}' https://10.0.0.2:7501/v1/tasks") == "401"
     assert first.run("systemctl is-enabled fleet-master fleet-worker").split() == ["enabled"] * 2
     assert not first.run("find /var/lib/fleet-* /etc/fleet-coordinator 10.0.0.1 -name 'operator-*'")
     assert "denied" in first.run("sudo -u fleet-worker cat /var/lib/fleet-master/certificates/authority.key", 1)
@@ -112,7 +112,7 @@ def test_the_restart_loop_applies_an_app_with_a_sandbox(site: Site) -> None:
     site.run(restart)
     assert all(old.isdisjoint(process_ids(machine)) for machine, old in before.items())
     site.check_chat()
-    gateway = Gateway(site.workstation, "http://10.0.0.1:7501", site.run("clusterctl tokens create website"))
+    gateway = tls_gateway(site.workstation, "10.0.0.1:7501", site.run("clusterctl tokens create website"))
     keys = [f"/var/lib/fleet-worker/certificates/worker-w{number}.key" for number in (1, 2, 3)]
     urls = ["http://10.0.0.1:7201/health", "http://127.0.0.1:7201/health"]
     site.machines[0].run(f"test -r {keys[0]}; curl -f {' '.join(urls)}")

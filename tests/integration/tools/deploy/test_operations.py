@@ -127,14 +127,17 @@ def test_configuring_each_proxy(operator: Terminal) -> None:
     """Each proxy already runs without our configuration, and then reaches a gateway."""
     nginx, haproxy, traefik = block("deploy/proxy.md", "Keep it up to date").splitlines()
     operator.run("rm -f /etc/nginx/conf.d/agents.conf; nginx >&2; systemctl start haproxy; : > agents.yml")
+    operator.run(
+        "cat /etc/coordinator/certificates/master-m1.{crt,key} | install -D /dev/stdin /etc/ssl/private/site.pem"
+    )
     options = "--entrypoints.agents.address=:8081 --providers.file.filename=$PWD/agents.yml --log.level=INFO"
     with operator.running(f"{require_program(TRAEFIK)} {options}", until="Starting provider"):
-        for command, port in ((nginx, 8080), (haproxy, 80), (traefik, 8081)):
+        for command, port in ((nginx, 8443), (haproxy, 443), (traefik, 8081)):
             with operator.running(command, until="updated"):
-                operator.wait_for(f"curl -fsS http://127.0.0.1:{port}/health")
+                operator.wait_for(f"curl -kfsS https://127.0.0.1:{port}/health")
     operator.run("pgrep -u haproxy haproxy")
     # This request passes through a relay's socket file, which HAProxy must reach after giving up root.
-    operator.wait_for("curl -sS http://127.0.0.1/v1/tasks/unknown | grep Unauthenticated")
+    operator.wait_for("curl -ksS https://127.0.0.1/v1/tasks/unknown | grep Unauthenticated")
     operator.run("nginx -s stop")
 
 

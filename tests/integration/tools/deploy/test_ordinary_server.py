@@ -172,11 +172,13 @@ def test_the_limit_of_a_sandbox_bites_after_any_restart(server: VirtualMachine) 
 def test_a_reboot_brings_back_the_service_and_the_proxy(server: VirtualMachine) -> None:
     """Both stop in order, and start without a login."""
     install_unit = block("deploy/proxy.md", "As a service")  # The image has root's installation.
+    site = f"{DIRECTORY}/certificates/master-m1"  # Its certificate is valid for localhost.
+    server.run(f"cat {site}.crt {site}.key | sudo install -D -m 600 /dev/stdin /etc/ssl/private/site.pem")
     server.run(f"{CONFIG}\n{install_unit}")
     assert "/home/" not in server.run("systemctl cat fleet-proxy"), "root runs nothing of the agent's account"
-    wait_for_reply(server, "http://localhost")
+    wait_for_reply(server, "https://localhost")
     server.reboot()
-    wait_for_reply(server, "http://localhost")
+    wait_for_reply(server, "https://localhost")
     server.run("systemctl is-active fleet-proxy; pgrep -u haproxy haproxy")
     assert shell(server, "cat notes") == "kept\nexit status 0"
     _, shutdown = server.run("sudo journalctl --boot -1 --output cat").split("System is rebooting")
@@ -215,5 +217,5 @@ def test_separate_accounts_have_exact_limits(server: VirtualMachine) -> None:
     assert "approximate" not in server.run(f"{operator}; clusterctl status")
     token = server.run(f"{operator}; clusterctl tokens create website").strip()
     request = f"-H 'Authorization: Bearer {token}' -d {shlex.quote(json.dumps({'command': HIDE_400_MB}))}"
-    assert_killed(json.loads(server.run(f"curl -sSf {request} 'localhost:7501/v1/tasks/shell?user=ann&wait_s=45'")))
+    assert_killed(json.loads(server.run(f"curl -ksSf {request} '{GATEWAY}/v1/tasks/shell?user=ann&wait_s=45'")))
     server.run("sudo systemctl reload fleet-worker")

@@ -136,6 +136,11 @@ def test_three_machines_serve_throughout_their_upgrade(network: Network, consul_
 
     try_agent, install_new, back_up, restart = blocks("deploy/machines.md", "Upgrade")
     with running_load(old_prefix) as old_load, running_load(workstation.prefix) as new_load:
+        assert "gateway_tls = false" in workstation.run("clusterctl config check", 1)
+        keep_http = "sed -i '/^\\[worker\\]/a gateway_tls = false'"
+        site.run(f"{keep_http} ~/prod/cluster.toml; clusterctl config check")
+        for machine in site.machines[:3]:
+            machine.run(f"{keep_http} /etc/fleet-coordinator/cluster.toml")
         site.run(f"cd ~/agent; {try_agent}")
         with site.online():
             site.run(with_residents(install_new))

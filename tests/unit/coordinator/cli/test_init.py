@@ -1,5 +1,6 @@
 """`clusterctl init`, and the deployment files that can be checked without running them."""
 
+import os
 import re
 import shutil
 from pathlib import Path
@@ -31,6 +32,7 @@ def test_each_machine_gets_only_its_own_keys(tmp_path: Path) -> None:
     assert key_names(tmp_path / "machines" / "d") == ["worker-w4"]
     config, before = load(tmp_path / "cluster.toml"), contents(tmp_path)
     assert (config.placement.replicas, config.state.min_in_sync, len(config.masters)) == (3, 2, 3)
+    assert config.worker.gateway_tls
     assert run(command) == 0
     for different in ([*command, "e"], [*command, "--app=my_agent:app"], [*command[:-1], "e"]):
         assert run(different) == 1
@@ -79,3 +81,5 @@ def test_the_variables_of_an_image_are_valid(dockerfile: str, monkeypatch: pytes
     config = load(COMPOSE_CONFIG)
     assert (config.placement.replicas, config.state.min_in_sync) == (3, 2)
     assert {worker.grpc_address for worker in config.workers} == {"0.0.0.0:7301"}
+    assert all(worker.gateway_tls for worker in config.workers)
+    assert "CLUSTER__WORKER__GATEWAY_TLS" not in os.environ, "it would change the scheme of an existing cluster"

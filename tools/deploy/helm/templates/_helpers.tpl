@@ -11,6 +11,30 @@ name: {{ (first .).Release.Name }}-{{ last . }}
 labels: {{- include "fleet.labels" . | nindent 2 }}
 {{- end }}
 
+{{/* Takes $, and gives "true" or "false". An upgrade must not change the scheme that callers use. */}}
+{{- define "fleet.gatewayTls" -}}
+{{- $saved := lookup "v1" "ConfigMap" .Release.Namespace (print .Release.Name "-config") | dig "data" "gateway-tls" "" }}
+{{- if kindIs "bool" .Values.gateway.tls }}
+{{- .Values.gateway.tls }}
+{{- else if not (kindIs "invalid" .Values.gateway.tls) }}
+{{- fail (printf "gateway.tls is %q; use true or false, without quotes" (toString .Values.gateway.tls)) }}
+{{- else if $saved }}
+{{- $saved }}
+{{- else if .Release.IsInstall }}
+{{- true }}
+{{- else }}
+{{- fail "gateway.tls is not set; add --set gateway.tls=false to keep plain HTTP, or --set gateway.tls=true for HTTPS" }}
+{{- end }}
+{{- end }}
+
+{{- define "fleet.gatewayScheme" -}}
+{{ ternary "https" "http" (eq (include "fleet.gatewayTls" .) "true") }}
+{{- end }}
+
+{{- define "fleet.gatewayPort" -}}
+{{ .Values.gateway.port | default (ternary 443 80 (eq (include "fleet.gatewayTls" .) "true")) }}
+{{- end }}
+
 {{- define "fleet.pod" -}}
 {{- $values := (first .).Values }}
 {{- $isMaster := eq (last .) "master" }}

@@ -16,6 +16,8 @@ apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "fleet.metadata" (list $ "config") | nindent 2 }}
 data:
+  # The next upgrade reads this.
+  gateway-tls: {{ include "fleet.gatewayTls" . | quote }}
   cluster.toml: |
     {{- range until (int .Values.masters.replicas) }}
     {{- $id := printf "%s-master-%d" $.Release.Name . }}

@@ -78,6 +78,7 @@ spec:
             - {name: CLUSTER__PLACEMENT__REPLICAS, value: {{ quote $.Values.shardReplicas }}}
             - {name: CLUSTER__STATE__MIN_IN_SYNC, value: {{ quote $.Values.minInSync }}}
             - {name: CLUSTER__WORKER__APP, value: {{ quote $.Values.app }}}
+            - {name: CLUSTER__WORKER__GATEWAY_TLS, value: {{ include "fleet.gatewayTls" $ | quote }}}
             - {name: CLUSTER__TASKS__HASH_SEED, value: {{ int64 $.Values.hashSeed | quote }}}
             - {name: CLUSTER__WORKER__STEP_GRACE_S, value: {{ quote $.Values.stepGraceSeconds }}}
             - {name: CLUSTER__WORKER__STOP_GRACE_S, value: {{ quote $.Values.stopGraceSeconds }}}

@@ -42,6 +42,21 @@ on_beta worker-agent --id w2 --join alpha:7201 --token "$token" --dir w2 &
 until clusterctl status check | tee check.txt | grep 'all 3 daemons answer'; do :; done
 clusterctl nodes list -o json > nodes.json
 """
+GATEWAYS = """
+ip link set lo up
+ip link add eth0 type veth peer name void
+ip address add 10.9.0.1/24 dev eth0; ip link set eth0 up; ip link set void up
+echo 10.9.0.1 alpha > hosts; mount --bind hosts /etc/hosts
+
+coordinator --id m1 &
+export WORKER_AGENT_APP=worker_agent.examples.agent:app CLUSTER__WORKER__GATEWAY_ADDRESS=0.0.0.0:7501
+! worker-agent --id w1 2> worker.error
+until clusterctl status -o json | grep -E '"cluster_version": ([3-9]|[0-9]{2})'; do :; done
+worker-agent --id w2 --join alpha:7201 --token "$(clusterctl nodes tokens create --role worker)" --dir w2 &
+gateway="--noproxy * --cacert certificates/authority.crt --connect-to ::10.9.0.1:7501"
+set -f
+until curl -fsS $gateway https://worker.cluster.coordinator/health; do sleep 0.5; done
+"""
 SILENT_NAME_SERVER = """
 ip link set lo up
 # Packets to the name server leave, and nothing comes back.
@@ -79,6 +94,12 @@ def test_the_hosts_file_is_enough_while_the_name_server_is_silent(
     """A configured worker, a joining one and clusterctl all reach the master by its name."""
     monkeypatch.delenv("GRPC_DNS_RESOLVER", raising=False)  # This process has set it.
     run_in_namespaces(SILENT_NAME_SERVER, tmp_path)
+
+
+def test_no_gateway_takes_tokens_unencrypted_unless_the_operator_says_so(tmp_path: Path) -> None:
+    """The file does not set gateway_tls. A worker that reads it is refused, and one that joins gets TLS."""
+    run_in_namespaces(GATEWAYS, tmp_path)
+    assert b"gateway_tls is not set" in (tmp_path / "worker.error").read_bytes()
 
 
 def test_daemons_do_not_advertise_loopback_to_other_machines(tmp_path: Path) -> None:

@@ -136,6 +136,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         for option in ("election_timeout_s_min", "election_timeout_s_max"):
             patch.setenv(f"CLUSTER__RAFT__{option.upper()}", str(getattr(RELAXED_RAFT, option)))
         patch.setenv("WORKER_AGENT_APP", EXAMPLE_APP)
+        patch.setenv("CLUSTER__WORKER__GATEWAY_TLS", "false")
         for name, table in tables.items():
             for kind in ("GRPC", "HTTP", "GATEWAY" if name == "w1" else "PEER"):
                 port = cluster.ports[name, kind] = stack.enter_context(closing(Forwarder(next(ports))))

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from coordinator.client import AsyncClusterClient
-from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.config.settings import ClusterConfig, PlacementSettings
 from coordinator.common.model.errors import CoordinatorError, TooFewReplicas
 from tests.support.cluster import Cluster
-from tests.support.waiting import WAIT_S
+from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full
 
@@ -72,3 +72,25 @@ async def test_two_workers_may_die_at_once_after_an_acknowledgement(tmp_path: Pa
                 with pytest.raises(CoordinatorError) as caught:
                     await client.put(USERS[0], "number", b"0")
                 refused = caught.value
+
+
+def test_by_default_three_workers_acknowledge_no_write_on_one_disk(tmp_path: Path) -> None:
+    """The file names neither `replicas` nor `min_in_sync`. Until the others start, one worker serves alone."""
+
+    def without_replicas(config: ClusterConfig) -> ClusterConfig:
+        return replace(config, placement=PlacementSettings(shards=1))
+
+    with Cluster(tmp_path, masters=1, workers=3, change=without_replicas) as cluster:
+        cluster.start(["m1", "w1"])
+        client = cluster.client()
+        client.state.put("ann", "key", b"alone")
+        cluster.start(["w2", "w3"])
+        wait_until(lambda: client.status().settings.min_in_sync == 2, "a write needs two replicas")
+        assert len(client.shards.list().shards[0].in_sync) == 3
+
+        cluster.kill("w3")
+        client.state.put("ann", "key", b"on two disks")
+        cluster.kill("w2")
+        wait_until(lambda: len(client.shards.list().shards[0].in_sync) == 1, "one replica is left")
+        with pytest.raises(TooFewReplicas):
+            cluster.client(timeout_s=2.0).state.put("ann", "key", b"on one disk")

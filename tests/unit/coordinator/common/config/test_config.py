@@ -161,8 +161,8 @@ CONFLICTS = [
         id="replica-lease",
     ),
     pytest.param(
-        "[state]\nmin_in_sync = 3",
-        "cluster.toml:6: state.min_in_sync = 3 must be at most 2 because placement.replicas = 2 (the default)",
+        "[state]\nmin_in_sync = 4",
+        "cluster.toml:6: state.min_in_sync = 4 must be at most 3 because placement.replicas = 0 (the default)",
         id="min-in-sync",
     ),
     pytest.param(

@@ -33,7 +33,7 @@ from tests.support.drivers.control import ControlDriver, heartbeat, hello, only,
 from tests.support.drivers.machine import MachineDriver
 
 LOOP = CronJobSpec(id="loop", schedule="0 5 * * *", command=("true",), environment=(("Z", "1"), ("A", "2")))
-CONFIG = ClusterConfig(placement=PlacementSettings(shards=4), cron=CronSettings(jobs=(LOOP,)))
+CONFIG = ClusterConfig(placement=PlacementSettings(shards=4, replicas=2), cron=CronSettings(jobs=(LOOP,)))
 
 
 class Scene(ControlDriver):
@@ -91,6 +91,21 @@ def test_first_leader_bootstraps_the_cluster() -> None:
     state = scene.machine.state
     assert (len(state.cluster_id), len(state.shards), state.settings.replicas) == (32, 4, 2)
     assert JOBS.of(state)["loop"].source == "config"
+
+
+def test_by_default_a_new_cluster_has_up_to_three_replicas() -> None:
+    """An existing one keeps its two, although its file names no number either."""
+    default = ClusterConfig(placement=PlacementSettings(shards=4))
+    new, existing = Scene(default), Scene()
+    existing.settle(existing.advance())
+    existing.begin(default)
+    for scene in (new, existing):
+        scene.settle(scene.advance())
+    for number in (1, 2, 3, 4):
+        new.machine.add_worker(f"w{number}")
+        existing.machine.add_worker(f"w{number}")
+        assert new.machine.state.settings.replicas == min(number, 3)
+        assert existing.machine.state.settings.replicas == 2
 
 
 def test_failed_bootstrap_is_retried() -> None:
