@@ -87,10 +87,10 @@ class Shard:
             items = (await self.send(ReadRequest(user="ann", keys=[request.key]))).items
             return items[0].value.decode() if items else None
 
-        replay = Replay(
-            runtime := cast(Any, SimpleNamespace(call=call)), Invocation("t", 1, "turn", "ann", "{}", "t", {}), bool
-        )
-        result = await turn(State("ann", runtime, replay))
+        runtime = cast(Any, SimpleNamespace(call=call))
+        invocation = Invocation("t", 1, "turn", "ann", "{}", "t", {})
+        replay = Replay(runtime, invocation, bool)
+        result = await turn(State(invocation, runtime, replay))
         plain = [
             Mutation(key=key, delete=True) if text is None else Mutation(key=key, put=text.encode())
             for key, text in replay.changes.writes.items()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import sys
 from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack, closing, nullcontext
@@ -13,10 +14,12 @@ from weakref import WeakValueDictionary
 
 from coordinator.common.model.errors import InvalidRequest, QuotaTooSmall
 from coordinator.common.model.formatting import format_names
+from coordinator.common.model.unset_lists import LISTS_VERSION_MIN
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.fleet.tasks.losses import refuses_losses
 from coordinator.fleet.tasks.model import ERROR_CHARS_MAX
+from coordinator.fleet.tasks.unset_fields import add_to_arguments
 from worker_agent.common.cache.private import key_prefix
 from worker_agent.common.process.release import release_advice
 from worker_agent.common.protocol.requests import Changes, Invocation, Runtime
@@ -56,6 +59,7 @@ from worker_agent.runtime.resources import Resources
 from worker_agent.runtime.thread_context import carry_context
 from worker_agent.runtime.tracing import FIRST_SPAN_VALUE, attempt_span
 from worker_agent.runtime.values.blobs import TaskBlobs, store_changes
+from worker_agent.runtime.values.field_changes import UnreadableValue
 from worker_agent.runtime.values.payloads import encode
 from worker_agent.runtime.workspace.copies import Copies
 from worker_agent.sdk.app import App
@@ -223,6 +227,8 @@ class Runner:
                 first_span = await replay.recall(FIRST_SPAN_VALUE)
                 tracing.enter_context(attempt_span(invocation, first_span, replay.remember))
             text = await load_value(blobs := TaskBlobs(runtime), invocation.arguments)
+            if invocation.unset_fields:
+                text = add_to_arguments(text, json.loads(await load_value(blobs, invocation.unset_fields)))
             try:
                 if handler.guard or invocation.may_resume:
                     guard = Guard(context, handler.guard)
@@ -252,6 +258,8 @@ class Runner:
                         on_start()
                         result = await invoke(handler.function, **arguments)
                 except Exception as error:
+                    if isinstance(error, UnreadableValue) and invocation.is_strict:
+                        replay.fail(error.as_pause())
                     if replay.order.is_replaying and not _is_deliberate(error):
                         replay.check()  # The earlier attempts got further, so the code may have changed.
                         await replay.order.catch_up(
@@ -290,7 +298,8 @@ class Runner:
                 replay.unstarted.refuse_any(started_tasks)
                 if started_tasks:  # Only now. After a failure or a suspension, the next attempt starts them again.
                     self._check_leftovers(started_tasks, replay)
-                text = handler.encode_result(result)
+                stores_unset = invocation.current_cluster_version >= LISTS_VERSION_MIN
+                text = handler.encode_result(result, stores_unset=stores_unset)
             except InvalidRequest as error:
                 if replay.journal.finished_effects:
                     names = [repr(name) for name in replay.journal.finished_effects]

@@ -7,6 +7,7 @@ import secrets
 from collections import defaultdict
 from typing import assert_never
 
+from coordinator.common.model.unset_lists import join_unset, split_unset
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import NAME_PREFIX, Reference, parse_reference
 from worker_agent.common.protocol.requests import (
@@ -65,6 +66,10 @@ class MemoryBlobs:
 
     def load(self, stored: str) -> str:
         """Return the JSON text for a result of `store_value`."""
+        text, unset = split_unset(stored)
+        return join_unset(self._load_text(text), self._load_text(unset))
+
+    def _load_text(self, stored: str) -> str:
         reference = parse_reference(stored)
         return self._content(reference).decode() if reference else stored
 

@@ -69,6 +69,7 @@ class StoredTask:
             thread=task.thread,
             thread_position=task.thread_position,
             cluster_version=task.cluster_version,
+            unset_fields=task.pipeline.unset_fields,
         )
 
     async def load(self, last_attempt: int | None = None) -> None:

@@ -22,8 +22,8 @@ from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 from coordinator.fleet.tasks.functions import Declaration, declare
 from coordinator.fleet.tasks.json_budget import OverBudget, current_json_budget
 from coordinator.fleet.tasks.payloads import to_json
-from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS, mark_unset
-from coordinator.fleet.tasks.unset_spacing import SPACED_KEY_END, restore_unset
+from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS, mark_unset, with_unset
+from coordinator.fleet.tasks.unset_spacing import read_spacing
 from worker_agent.common.argument_cost import is_cheap
 from worker_agent.runtime.values.ambiguity import (
     check_round_trip,
@@ -247,23 +247,23 @@ class Handler:
                 message += '; give a renamed field both names with AliasChoices, or its model extra="ignore" to drop it'
             raise InvalidArguments(message) from None
         keywords = {name: getattr(values, f"argument_{name}") for name in self.parameters}
-        if values.unset_fields:
-            mark_unset(keywords, values.unset_fields)
-        if SPACED_KEY_END in arguments:  # They hold the result of a pipeline's previous stage.
-            restore_unset(keywords, arguments)
-        return keywords
+        # They are spaced if they hold the result of a pipeline's stage that ran on 0.2.0.
+        unset = values.unset_fields or read_spacing(arguments)
+        return dict(mark_unset(keywords, unset, json.loads(arguments))) if unset else keywords
 
-    def encode_result(self, result: object) -> str:
-        """Return a result as JSON. Raises InvalidRequest, also if a typed call would silently get another class."""
-        text = encode(
-            result, "the result", converts_keys=self._restores_keys, is_typed=self._returns_times, keeps_unset=True
-        )
+    def encode_result(self, result: object, *, stores_unset: bool = True) -> str:
+        """Return a result as JSON, joined with its unset fields if `stores_unset`.
+
+        Raises:
+            InvalidRequest: It has no JSON form, or a typed call would silently get another class.
+        """
+        text = encode(result, "the result", converts_keys=self._restores_keys, is_typed=self._returns_times)
         try:
             if self._returns_objects:
                 check_round_trip(result, lambda: self._result_decoder()(text))
         except ValueError as error:
             raise InvalidRequest(f"cannot return the result of {self.definition.name}: {error}") from None
-        return text
+        return with_unset(text, result) if stores_unset else text
 
     def bind(self, context: Context, arguments: dict[str, Any]) -> dict[str, Any]:
         """Add the context to decoded arguments, if the function takes it."""

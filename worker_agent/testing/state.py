@@ -19,6 +19,7 @@ from coordinator.common.model.blob_layout import HEAD
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.model.log_rows import read_page
 from coordinator.common.model.logs import LOG_MARKER, PAGE_ENTRIES_MAX
+from coordinator.common.model.unset_lists import split_row
 from coordinator.features.blobs import transfer
 from coordinator.features.blobs.reference import NAME_PREFIX, parse_reference
 from worker_agent.cluster.state import writes
@@ -95,7 +96,8 @@ class StateView:
                 self._load_log(user, key)
                 continue
             else:
-                self.values[user][key] = json.loads(self._blobs.load(item.value.decode()))
+                value, _ = split_row(item.value)
+                self.values[user][key] = json.loads(self._blobs.load(value.decode()))
             self._stored[user][key] = self._encode(user, key)
 
     def _load_log(self, user: str, key: str) -> None:

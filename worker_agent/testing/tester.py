@@ -47,7 +47,8 @@ from coordinator.features.blobs.transfer import upload
 from coordinator.fleet.tasks import model
 from coordinator.fleet.tasks.functions import TaskFunction, check_arguments, result_decoder, task_name
 from coordinator.fleet.tasks.model_calls import ModelCall
-from coordinator.fleet.tasks.router import task_result
+from coordinator.fleet.tasks.router import result_with_unset
+from coordinator.fleet.tasks.unset_fields import load_with_unset
 from coordinator.fleet.tasks.waits import new_signal, set_sender
 from worker_agent.cluster.telemetry.recorded import RecordedMetrics
 from worker_agent.common.protocol.requests import Wait
@@ -520,10 +521,10 @@ class AppTester:
 
     def _decode(self, task: task_pb2.Task, decode: Callable[[str], Any] | None) -> Any:
         try:
-            text = self._cluster.blobs.load(task_result(task))
+            text = self._cluster.blobs.load(result_with_unset(task))
         except TaskFailed as error:
             raise error from self._errors.get(task.id)
-        return (decode or json.loads)(text)
+        return load_with_unset(text, decode or json.loads)
 
     def _start_attempt(self, held: Held) -> ExecutorAttempt:
         self._errors.pop(held.assignment.task_id, None)

@@ -17,9 +17,9 @@ from coordinator.common.model import WallMs
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest, InvalidSchedule, PayloadTooLarge
 from coordinator.common.model.keys import check_key
 from coordinator.common.schedule import parser
+from coordinator.fleet.tasks.arguments import arguments_to_json
 from coordinator.fleet.tasks.functions import TaskFunction, check_arguments, task_name
 from coordinator.fleet.tasks.model import CLASSES, parse_priority, state_name
-from coordinator.fleet.tasks.payloads import arguments_to_json
 from coordinator.fleet.tasks.unset_fields import load_arguments
 
 NAME_BYTES_MAX = 200

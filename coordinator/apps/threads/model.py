@@ -16,8 +16,9 @@ from coordinator.common.model.keys import CHANNEL_DETAILS_PREFIX, CHANNEL_LINK_P
 from coordinator.common.model.options import DAY_S
 from coordinator.common.model.scope import Scope
 from coordinator.features.blobs.reference import NAME_PREFIX, Reference, parse_reference
+from coordinator.fleet.tasks.arguments import arguments_to_json
 from coordinator.fleet.tasks.model import find_definition
-from coordinator.fleet.tasks.payloads import arguments_to_json, plain_to_json
+from coordinator.fleet.tasks.payloads import plain_to_json
 
 MESSAGE_BYTES_MAX = 1 << 20
 ATTACHMENTS_MAX = 20

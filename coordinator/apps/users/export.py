@@ -12,6 +12,7 @@ from typing import Any
 from google.protobuf.json_format import MessageToDict
 
 from coordinator.api.v1.blob_pb2 import BlobChunk
+from coordinator.api.v1.state_pb2 import Item
 from coordinator.api.v1.user_pb2 import ExportUserRequest, ExportUserResponse
 from coordinator.api.v1.user_pb2_grpc import UserServiceStub
 from coordinator.apps.users.file import ExportWriter, Record, encode_data
@@ -109,6 +110,7 @@ async def _records(
     snapshot: AsyncGenerator[ExportUserResponse], read_part: Callable[[str, int], Awaitable[bytes]]
 ) -> AsyncGenerator[list[Record]]:
     holders: dict[Reference, list[Record]] = {}
+    list_holders: dict[Reference, list[Record]] = {}  # Of large lists of unset fields, which precede their values.
     async with aclosing(snapshot) as batches:
         async for batch in batches:
             records: list[Record] = [
@@ -116,12 +118,17 @@ async def _records(
                 for name, each in sorted(batch.schedules.items())
             ]
             for item in batch.items:
-                if not (reference := parse_reference(item.value)):
-                    records.append({"type": "value", "key": item.key, "value": encode_data(item.value)})
-                    continue
-                name = item.key.removeprefix(NAME_PREFIX)
-                holder = {"type": "large", "key": name} if name == item.key else {"type": "blob", "name": name}
-                holders.setdefault(reference, []).append(holder | {"reference": str(reference)})
+                unset = batch.unset_fields.get(item.key, "")
+                record = _value_record(item, unset)
+                list_reference = parse_reference(unset)
+                if list_reference:
+                    list_holders.setdefault(list_reference, [{"type": "unset", "reference": unset}])
+                if reference := parse_reference(item.value):
+                    holders.setdefault(reference, []).append(record)
+                elif list_reference:
+                    list_holders[list_reference].append(record)
+                else:
+                    records.append(record)
             if references := [found for each in batch.workspace if (found := parse_reference(each))]:
                 root, *packs = references
                 for pack in packs:
@@ -135,11 +142,23 @@ async def _records(
                 records.append({"type": "thread", **MessageToDict(batch.thread, preserving_proto_field_name=True)})
             yield records
     # Blobs never change, so they are read after the snapshot is closed. One that was collected since raises Refused.
-    for reference, records in holders.items():
+    for reference, records in [*list_holders.items(), *holders.items()]:
         for index in range(reference.parts):
             data = encode_data(await read_part(reference.id, index))
             yield [{"type": "part", "id": reference.id, "index": index, "data": data}]
         yield records
+
+
+def _value_record(item: Item, unset: str) -> Record:
+    reference = parse_reference(item.value)
+    if reference and item.key.startswith(NAME_PREFIX):
+        return {"type": "blob", "name": item.key.removeprefix(NAME_PREFIX), "reference": str(reference)}
+    record: Record
+    if reference:
+        record = {"type": "large", "key": item.key, "reference": str(reference)}
+    else:
+        record = {"type": "value", "key": item.key, "value": encode_data(item.value)}
+    return record | {"unset": unset} if unset else record
 
 
 async def _snapshot(connection: Connection, user: str) -> AsyncGenerator[ExportUserResponse]:

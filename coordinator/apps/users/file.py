@@ -7,6 +7,7 @@
     {"type": "thread", "thread": {...}, "events": [{...}, ...]}              one page; attachments are named blobs
     {"type": "part", "id": ID, "index": I, "data": DATA}                     one zstd-compressed part of a blob
     {"type": "large", "key": K, "reference": R}                              a large value, after its parts
+    {"type": "unset", "reference": R}                                        a large list of unset fields, likewise
     {"type": "blob", "name": N, "reference": R}                              a named blob, after its parts
     {"type": "pack", "reference": R}                                         chunks of a directory, after its parts
     {"type": "workspace", "reference": R, "packs": [R, ...]}                 its root, after its parts and packs
@@ -15,6 +16,7 @@
     {"type": "end"}
 
 DATA is a string if the bytes are UTF-8, and otherwise {"base64": ...}. The checksum of gzip covers the whole file.
+A "value" or a "large" that holds pydantic models may have "unset": the JSON text or the reference of its unset fields.
 """
 
 from __future__ import annotations

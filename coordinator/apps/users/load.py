@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -34,6 +35,7 @@ from coordinator.common.model.keys import (
     check_key,
 )
 from coordinator.common.model.logs import WRITE_ENTRIES_MAX, check_count
+from coordinator.common.model.unset_lists import LIST_INLINE_BYTES_MAX, join_unset
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.masters import new_request_id
 from coordinator.common.schedule.rate import check_rate, runs_per_minute
@@ -174,7 +176,7 @@ def _steps(path: Path, contents: Contents) -> Iterator[_Step]:
             if record["type"] != "value":
                 yield from _steps_of(record, log_ends)
                 continue
-            values.append(Mutation(key=_visible(record["key"]), put=decode_data(record["value"])))
+            values.append(Mutation(key=_visible(record["key"]), put=_row(record, decode_data(record["value"]))))
             size_bytes += len(values[-1].put)
             if len(values) == WRITE_KEYS or size_bytes >= WRITE_BYTES:
                 yield values
@@ -249,8 +251,8 @@ def _steps_of(record: Record, log_ends: dict[str, int]) -> Iterator[_Step]:
         case "large" | "blob" as kind:
             yield _Finish(reference := _reference(record["reference"]))
             key = name_key(record["name"]) if kind == "blob" else _visible(record["key"])
-            yield [Mutation(key=key, put=str(reference).encode())]
-        case "pack":
+            yield [Mutation(key=key, put=_row(record, str(reference).encode()))]
+        case "pack" | "unset":
             yield _Finish(_reference(record["reference"]))
         case "workspace" | "resident" as kind:
             reference = _reference(record["reference"])
@@ -261,6 +263,16 @@ def _steps_of(record: Record, log_ends: dict[str, int]) -> Iterator[_Step]:
             pass  # Usage is not imported, because it would count the same spending twice.
         case kind:
             raise ValueError(f"unknown record type {kind!r}")
+
+
+def _row(record: Record, value: bytes) -> bytes:
+    """Return the state row of a value, with the list of unset fields that its record may have."""
+    unset = record.get("unset", "")
+    if not isinstance(unset, str) or "\n" in unset or len(unset.encode()) > LIST_INLINE_BYTES_MAX:
+        raise ValueError("invalid list of unset fields")
+    if unset and not parse_reference(unset):
+        json.loads(unset)
+    return join_unset("", unset).encode() + value
 
 
 def _reference(text: str) -> Reference:

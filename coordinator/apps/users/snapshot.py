@@ -14,6 +14,7 @@ from coordinator.common.model.errors import CorruptData
 from coordinator.common.model.keys import SCHEDULE_PREFIX, SYSTEM_PREFIX
 from coordinator.common.model.log_rows import Row, RowReader, read_page
 from coordinator.common.model.logs import LOG_MARKER, PAGE_ENTRIES_MAX
+from coordinator.common.model.unset_lists import split_row
 from coordinator.features.blobs.reference import NAME_PREFIX, RESIDENT_PREFIX, WORKSPACE_KEY, parse_reference
 
 BATCH_ITEMS = 256
@@ -36,7 +37,10 @@ def export_user(user: str, snapshot: RowReader) -> Iterator[ExportUserResponse]:
             elif item.value == LOG_MARKER:
                 yield from _log_pages(snapshot, user, item.key)
             else:
-                batch.items.append(Item(key=item.key, value=item.value))
+                value, unset = split_row(item.value)
+                batch.items.append(Item(key=item.key, value=value))
+                if unset:
+                    batch.unset_fields[item.key] = unset.decode(errors="replace")
             size_bytes, count = size_bytes + len(item.value), count + 1
             if size_bytes >= BATCH_BYTES or count >= BATCH_ITEMS:
                 yield batch

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key
+from coordinator.common.model.unset_lists import ROW_MARK, split_row
 
 PART_BYTES = 256 << 10
 """The uncompressed size of the parts into which a blob is split for transfer and storage.
@@ -59,6 +60,16 @@ def parse_reference(value: str | bytes) -> Reference | None:
         return None
     match = _PLAIN.fullmatch(value if isinstance(value, str) else value.decode("latin-1"))
     return Reference(match[1], int(match[2])) if match else None
+
+
+def references_of(row: bytes) -> list[Reference]:
+    """Return the blobs that a state row refers to. Its value and its list of unset fields can each be one."""
+    references = []
+    for part in split_row(row) if row.startswith(ROW_MARK) else [row]:
+        reference = parse_reference(part)
+        if reference and reference not in references:
+            references.append(reference)
+    return references
 
 
 def split_reference(text: str) -> tuple[str, Reference, str] | None:

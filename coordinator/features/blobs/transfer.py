@@ -18,6 +18,7 @@ from functools import partial
 from typing import IO, Any, Protocol, TypeAlias
 
 from coordinator.common.model.errors import CorruptData, InvalidRequest
+from coordinator.common.model.unset_lists import LIST_INLINE_BYTES_MAX, MARK, join_unset, split_unset
 from coordinator.features.blobs.reference import (
     PART_BYTES,
     ROW_INLINE_BYTES_MAX,
@@ -55,11 +56,17 @@ class BlobStore(Protocol):
 async def store_value(store: BlobStore, text: str, inline_bytes_max: int = ROW_INLINE_BYTES_MAX) -> str:
     """Return JSON text unchanged if it is small. Otherwise upload it and return its reference.
 
+    If the text is joined with a list of unset fields, that is done for each of the two.
+
     Raises:
         PayloadTooLarge: It exceeds VALUE_BYTES_MAX, or the user's blobs are full.
     """
     if not is_large(text, inline_bytes_max):
         return text
+    value, unset = split_unset(text)
+    if unset:
+        stored_list = await store_value(store, unset, LIST_INLINE_BYTES_MAX)
+        return join_unset(await store_value(store, value, inline_bytes_max), stored_list)
     data = text.encode()
     check_value_size(len(data), "the value")
     return str(await upload(store, data))
@@ -67,6 +74,13 @@ async def store_value(store: BlobStore, text: str, inline_bytes_max: int = ROW_I
 
 async def load_value(store: BlobStore, stored: str) -> str:
     """Return the JSON text for a result of `store_value`. Raises Refused if its blob no longer exists."""
+    if stored.startswith(MARK):
+        value, unset = split_unset(stored)
+        return join_unset(await _load_text(store, value), await _load_text(store, unset))
+    return await _load_text(store, stored)
+
+
+async def _load_text(store: BlobStore, stored: str) -> str:
     if not (found := split_reference(stored)):
         return stored
     before, reference, after = found
@@ -75,6 +89,9 @@ async def load_value(store: BlobStore, stored: str) -> str:
 
 def is_large(text: str, inline_bytes_max: int) -> bool:
     """Return whether `store_value` would upload a text."""
+    if text.startswith(MARK):
+        value, unset = split_unset(text)
+        return is_large(value, inline_bytes_max) or is_large(unset, LIST_INLINE_BYTES_MAX)
     return 4 * len(text) > inline_bytes_max and (len(text) > inline_bytes_max or len(text.encode()) > inline_bytes_max)
 
 

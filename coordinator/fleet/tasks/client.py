@@ -30,10 +30,11 @@ from coordinator.common.rpc.masters import new_request_id
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference, split_reference
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.fleet.tasks import model, router
+from coordinator.fleet.tasks.arguments import arguments_to_json
 from coordinator.fleet.tasks.functions import Decode, TaskFunction, check_arguments, result_decoder, task_name
 from coordinator.fleet.tasks.history import LogLine, OutputDecoder, Overview, Step
-from coordinator.fleet.tasks.payloads import arguments_to_json
 from coordinator.fleet.tasks.summary import PoolSummary, QueueSummary, summarize_pools, summarize_queues
+from coordinator.fleet.tasks.unset_fields import load_with_unset
 from coordinator.fleet.tasks.waits import new_signal
 
 OnWaiting = Callable[[str], object]
@@ -113,8 +114,8 @@ class AsyncTaskHandle[Returned = Any]:
             InvalidRequest: It has succeeded, but its result does not fit the function's return type.
         """
         task = await self._wait(timeout_s, _log.warning)
-        text = await load_value(self._router.blobs(task.user), router.task_result(task))
-        return cast(Returned, self._decode(text))
+        text = await load_value(self._router.blobs(task.user), router.result_with_unset(task))
+        return cast(Returned, load_with_unset(text, self._decode))
 
     async def wait(
         self, timeout_s: float | None = None, *, load: bool = True, on_waiting: OnWaiting = _log.warning
@@ -236,9 +237,10 @@ class AsyncTaskHandle[Returned = Any]:
             return await self._router.wait(self.id, on_waiting)
 
     async def _loaded(self, task: task_pb2.TaskInfo) -> task_pb2.TaskInfo:
-        if split_reference(task.arguments) or split_reference(task.result):
+        if any(map(split_reference, (task.arguments, task.result, task.unset_fields))):
             task, blobs = copy(task), self._router.blobs(task.user)  # Waiters share the record.
             task.arguments, task.result = await load_value(blobs, task.arguments), await load_value(blobs, task.result)
+            task.unset_fields = await load_value(blobs, task.unset_fields)
         return task
 
     @asynccontextmanager

@@ -18,7 +18,7 @@ from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from coordinator.fleet.tasks.unset_fields import holds_default, inner_values, is_model
+from coordinator.fleet.tasks.model_fields import holds_default, inner_values, is_model
 
 refuses_losses = ContextVar("refuses_losses", default=True)
 """Whether data that JSON encoding would drop raises ValueError instead of a warning."""

@@ -12,9 +12,6 @@ from functools import cache, partial
 from typing import Any, NoReturn
 
 from coordinator.fleet.tasks.json_budget import JsonBudget, current_json_budget
-from coordinator.fleet.tasks.losses import report_losses
-from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS, find_unset
-from coordinator.fleet.tasks.unset_spacing import space_unset
 
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 _encode_ascii = json.JSONEncoder(allow_nan=False, separators=(",", ":")).encode
@@ -26,22 +23,12 @@ _NUMPY = {"b": bool, "i": int, "u": int, "f": float}
 """The Python type to which a NumPy scalar is converted, by its `dtype.kind`."""
 
 
-def to_json(value: object, *, converts_keys: bool = False, keeps_unset: bool = False) -> str:
-    """Return a value as JSON text. Raises ValueError; see `to_plain`.
-
-    Args:
-        keeps_unset: Let `restore_unset` find the unset fields of its models.
-    """
+def to_json(value: object, *, converts_keys: bool = False) -> str:
+    """Return a value as JSON text. Raises ValueError; see `to_plain`."""
     try:
-        if isinstance(value, str):
-            text = _encode(value)
-            text.encode()  # Refuses lone surrogates.
-            return text
-        converter = _Converter(_refuse, current_json_budget.get())
-        plain = converter.convert(value, converts_keys)
-        text = _encode(plain)
-        text.encode()  # Refuses lone surrogates, as `space_unset` requires.
-        return space_unset(value, plain, _encode) if keeps_unset and converter.has_models else text
+        text = _encode(value if isinstance(value, str) else to_plain(value, converts_keys=converts_keys))
+        text.encode()  # Refuses lone surrogates.
+        return text
     except (TypeError, RecursionError) as error:
         raise ValueError(str(error)) from None
 
@@ -57,16 +44,6 @@ def plain_to_json(value: object) -> str:
         raise ValueError(str(error)) from None
     text.encode()  # Refuses lone surrogates.
     return text
-
-
-def arguments_to_json(arguments: Mapping[str, Any]) -> str:
-    """Return a task's arguments as JSON text, with a list of their models' unset fields. Raises ValueError."""
-    text = to_json(arguments)
-    report_losses(arguments, of_hidden_values=True)
-    unset = find_unset(arguments)
-    if not unset:
-        return text
-    return to_json(json.loads(text) | {UNSET_FIELDS: unset})
 
 
 def _refuse(value: object) -> NoReturn:
@@ -96,7 +73,6 @@ class _Converter:
     budget: JsonBudget | None
     own_forms: int = 0
     """The number of values, such as bytes and sets, that were converted differently than pydantic would."""
-    has_models: bool = False
 
     def convert(self, value: Any, converts_keys: bool) -> Any:
         match value:
@@ -151,7 +127,6 @@ class _Converter:
         The model's JSON mode is preferred, because it runs all its serializers. It is not used if the model holds
         values, such as bytes or sets, that this module encodes differently.
         """
-        self.has_models = True
         dump = partial(model.__pydantic_serializer__.to_python, model, by_alias=True)
         with_subclasses = _subclass_options(dump)
         own_forms_before = self.own_forms

@@ -29,6 +29,7 @@ from coordinator.api.v1.task_pb2 import SubmitOutcome, TaskCredential, TaskInfo,
 from coordinator.common.model import check_key, errors, key_hash
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.findings import describe_silent
+from coordinator.common.model.unset_lists import join_unset
 from coordinator.common.rpc.errors import client_closed, error_of_detail, translate_rpc_errors
 from coordinator.common.rpc.masters import Masters
 from coordinator.common.rpc.outcomes import CallOutcome
@@ -91,6 +92,11 @@ def task_result(task: task_pb2.Task | TaskInfo) -> str:
     kinds = {task_pb2.TASK_STATE_CANCELLED: errors.TaskCancelled, task_pb2.TASK_STATE_EXPIRED: errors.TaskExpired}
     message = f"task {task.id} ({task.name}) {model.state_name(task.state)}: {task.error}"
     raise kinds.get(task.state, errors.TaskFailed)(message)
+
+
+def result_with_unset(task: task_pb2.Task | TaskInfo) -> str:
+    """Like `task_result`, but joined with the list of its unset fields."""
+    return join_unset(task_result(task), task.unset_fields)
 
 
 @dataclass(slots=True)

@@ -1,20 +1,72 @@
 """Tell the reader of a model's JSON which fields were never set, so that `exclude_unset` works for it too. No I/O.
 
 The JSON itself keeps every field, because its reader may take it as a dictionary, or need the fields to choose a class.
-The unset ones are listed beside it, in the form of pydantic's `exclude`: `{"patch": {"email": true}}`.
-Tasks' results and state values have no room for a list, and use unset_spacing.py.
+The unset ones are listed beside it by their keys, in the form of pydantic's `exclude`: `{"patch": {"email": true}}`.
+
+    The list of     is in
+    arguments       their key `UNSET_FIELDS`
+    a step's result its shape; see worker_agent/runtime/values/shapes.py
+    a task's result the task's record
+    a state value   its row; see coordinator/common/model/unset_lists.py
+
+A reader without a type gets a `ModelDict`, so the list also survives code that only passes a value on.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import json
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
+
+from coordinator.common.model.unset_lists import MARK, join_unset, split_unset
+from coordinator.fleet.tasks.model_fields import (
+    SCALARS,
+    field_keys,
+    field_values,
+    holds_default,
+    in_json_order,
+    inner_values,
+    is_model,
+    is_root_model,
+    item_key,
+)
+from coordinator.fleet.tasks.payloads import to_json
+from coordinator.fleet.tasks.unset_spacing import SPACED_KEY_END, read_spacing
 
 UNSET_FIELDS = "$unset"
 """The key in a task's JSON arguments that lists the unset fields of their pydantic models."""
-_SCALARS = frozenset({str, int, float, bool, type(None)})
+
+
+class ModelDict(dict[str, Any]):
+    """A model's JSON as a dictionary, which knows the fields that were unset. Assigning to one sets it."""
+
+    def __init__(self, fields: Any = (), unset_keys: Iterable[str] = ()) -> None:
+        super().__init__(fields)
+        self.unset_keys = set(unset_keys)
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        super().__setitem__(key, value)
+        self.unset_keys.discard(key)
+
+    def update(self, *other: Any, **fields: Any) -> None:
+        """Assign to several keys."""
+        for key, value in dict(*other, **fields).items():
+            self[key] = value
+
+    def copy(self) -> ModelDict:
+        """Return a shallow copy."""
+        return ModelDict(self, self.unset_keys)
+
+    def __ior__(self, other: Any) -> ModelDict:  # type: ignore[override]
+        self.update(other)
+        return self
+
+    def __or__(self, other: Any) -> ModelDict:  # type: ignore[override]
+        return self.copy().__ior__(other)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ModelDict, (dict(self), self.unset_keys)  # By default, a copy would assign to every key.
 
 
 def load_arguments(text: str) -> dict[str, Any]:
@@ -24,33 +76,25 @@ def load_arguments(text: str) -> dict[str, Any]:
     return arguments
 
 
-def is_model(value: object) -> bool:
-    """Return whether a value is an instance of a pydantic model, without importing pydantic."""
-    return hasattr(type(value), "model_fields_set")
+def add_to_arguments(text: str, unset: dict[str, Any]) -> str:
+    """Return a task's JSON arguments with the list of their unset fields."""
+    return to_json(json.loads(text) | {UNSET_FIELDS: unset}) if unset else text
 
 
-def holds_default(model: Any, name: str) -> bool:
-    """Return whether a model's field equals its default. A default that is new each time, such as an id, never does."""
-    values = vars(model)
-    default = type(model).model_fields[name].get_default(call_default_factory=True, validated_data=values)
-    return (values.get(name) == default) is True  # An array does not compare to a bool.
+def with_unset(text: str, value: object) -> str:
+    """Return the JSON `text` of a result or a state value, joined with the list of its unset fields."""
+    unset = find_unset(value)
+    return join_unset(text, to_json(unset)) if unset else text
 
 
-def inner_values(value: Any) -> dict[str, Any]:
-    """Return the items or fields of a value that its JSON has, by key, index or name. Scalars are left out."""
-    parts: Any
-    if isinstance(value, Mapping):
-        parts = value.items()
-    elif isinstance(value, list | tuple):
-        parts = enumerate(value)
-    elif is_model(value):
-        fields = type(value).model_fields
-        parts = [(name, each) for name, each in vars(value).items() if name in fields and not fields[name].exclude]
-    elif dataclasses.is_dataclass(value):
-        parts = [(each.name, getattr(value, each.name, None)) for each in dataclasses.fields(value)]
-    else:
-        parts = ()
-    return {str(key): each for key, each in parts if type(each) not in _SCALARS}
+def load_with_unset(joined: str, decode: Callable[[str], Any] = json.loads) -> Any:
+    """Undo `with_unset`. Raises what `decode` does."""
+    if not joined.startswith(MARK) and SPACED_KEY_END not in joined:
+        return decode(joined)
+    text, listed = split_unset(joined)
+    value = decode(text)
+    unset = json.loads(listed) if listed else read_spacing(text)
+    return mark_unset(value, unset, plain=None if decode is json.loads else json.loads(text))
 
 
 def find_unset(value: Any, enclosing: tuple[int, ...] = ()) -> dict[str, Any]:
@@ -59,30 +103,99 @@ def find_unset(value: Any, enclosing: tuple[int, ...] = ()) -> dict[str, Any]:
     Args:
         enclosing: The ids of the objects around it. A model's serializer may hide a cycle from its JSON.
     """
-    if id(value) in enclosing:
+    if type(value) in SCALARS or id(value) in enclosing:
         return {}
+    enclosing = (*enclosing, id(value))
+    if is_root_model(value):
+        return find_unset(value.root, enclosing)
     unset: dict[str, Any] = {}
     for key, each in inner_values(value).items():
-        inner = find_unset(each, (*enclosing, id(value)))
+        inner = find_unset(each, enclosing)
         if inner:
             unset[key] = inner
-    if is_model(value):
-        unset.update({name: True for name in type(value).model_fields if name not in value.model_fields_set})
+    if isinstance(value, ModelDict):
+        unset.update({key: True for key in value if key in value.unset_keys})
+    elif is_model(value):
+        names = [name for name in type(value).model_fields if name not in value.model_fields_set]
+        unset.update({field_keys(value, name)[0]: True for name in names})
     return unset
 
 
-def mark_unset(value: Any, unset: object) -> None:
-    """Mark the fields in `unset`, a result of `find_unset`, as unset in a decoded value. Ignore unknown entries.
+def mark_unset(value: Any, unset: object, plain: Any = None) -> Any:
+    """Mark the fields in `unset`, a result of `find_unset`, in a decoded value, and return it. Ignore unknown entries.
 
     Any caller can send the list. So a field stays set unless it holds its default, or the caller could hide a value
-    from a check of `model_dump(exclude_unset=True)`.
+    from a check of `model_dump(exclude_unset=True)`. That also keeps a list that was changed in place.
+
+    Args:
+        value: It is changed, but a dictionary may be replaced by a `ModelDict`.
+        plain: The JSON that it was decoded from. It tells the order of a list that has become a set.
     """
-    if not isinstance(unset, dict):
-        return
-    for key, each in inner_values(value).items():
-        if key in unset:
-            mark_unset(each, unset[key])
-    if is_model(value):
-        for name in type(value).model_fields:
-            if unset.get(name) is True and holds_default(value, name):
+    if not isinstance(unset, dict) or not unset:
+        return value
+    if is_root_model(value):
+        # The lists of 0.2.0 have a level for the root.
+        is_nested = unset.keys() == {"root"} and "root" not in inner_values(value.root)
+        vars(value)["root"] = mark_unset(value.root, unset["root"] if is_nested else unset, plain)
+        return value
+    if isinstance(value, Mapping):
+        return _mark_mapping(value, unset, plain)
+    if isinstance(value, set | frozenset):
+        _mark_items(_in_stored_order(value, plain), unset, plain)
+    elif isinstance(value, list | tuple | deque):
+        _mark_items(value, unset, plain)
+    else:
+        _mark_fields(value, unset, plain)
+    return value
+
+
+def _mark_mapping(value: Mapping[Any, Any], unset: dict[str, Any], plain: Any) -> Any:
+    for key, each in list(value.items()):
+        json_key = item_key(key)
+        marked = mark_unset(each, unset.get(json_key, unset.get(str(key))), _part(plain, json_key))
+        if marked is not each and isinstance(value, dict):
+            value[key] = marked
+    unset_keys = [key for key in value if unset.get(key) is True]
+    return ModelDict(value, unset_keys) if unset_keys and type(value) is dict else value
+
+
+def _mark_items(items: list[Any] | tuple[Any, ...] | deque[Any], unset: dict[str, Any], plain: Any) -> None:
+    for index, each in enumerate(list(items)):
+        marked = mark_unset(each, unset.get(str(index)), _part(plain, index))
+        if marked is not each and not isinstance(items, tuple):
+            items[index] = marked
+
+
+def _mark_fields(value: Any, unset: dict[str, Any], plain: Any) -> None:
+    fields = field_values(value)
+    for name in type(value).model_fields if is_model(value) else fields:
+        key = next((each for each in field_keys(value, name) if each in unset), None)
+        if key is None:
+            continue
+        if unset[key] is True:
+            if is_model(value) and holds_default(value, name):
                 value.model_fields_set.discard(name)
+        elif name in fields:
+            marked = mark_unset(fields[name], unset[key], _part(plain, key))
+            if marked is not fields[name]:
+                object.__setattr__(value, name, marked)  # The class may be frozen.
+
+
+def _in_stored_order(members: set[Any] | frozenset[Any], plain: Any) -> list[Any]:
+    """Return the members of a set in the order of the list that it was read from, or none if that is unknown."""
+    ordered = in_json_order(members)
+    if not isinstance(plain, list):
+        return ordered
+    if len(plain) != len(ordered):
+        return []
+    indexes = sorted(range(len(plain)), key=lambda index: to_json(plain[index]))
+    by_index = dict(zip(indexes, ordered, strict=True))
+    return [by_index[index] for index in range(len(plain))]
+
+
+def _part(plain: Any, key: str | int) -> Any:
+    """Return an item of a JSON value, or None if a serializer has moved it."""
+    try:
+        return plain[key]
+    except LookupError, TypeError:
+        return None

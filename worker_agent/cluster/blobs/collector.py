@@ -25,7 +25,7 @@ from coordinator.api.v1.state_pb2 import Item, Mutation
 from coordinator.common.model.blob_layout import HEAD, HOLDER, TRASH
 from coordinator.common.model.errors import CoordinatorError, VersionConflict
 from coordinator.common.model.keys import BLOB_PREFIX, key_hash
-from coordinator.features.blobs.reference import parse_reference
+from coordinator.features.blobs.reference import parse_reference, references_of
 from worker_agent.cluster.blobs.store import BlobRows
 from worker_agent.cluster.state.interface import HostedShard, serving_reader
 from worker_agent.cluster.state.walks import WalkThrottle, walk_index
@@ -188,7 +188,7 @@ class BlobCollector:
                     tasks.append((item, holder))
                 continue
             value = (await self._rows.read(owner, [holder.key])).get(holder.key, Item()).value
-            if not (reference := parse_reference(value)) or reference.id != blob_id:
+            if blob_id not in [each.id for each in references_of(value)]:
                 stale.append(item)
         if tasks:
             stale += [tasks[index][0] for index in await self._released([holder for _, holder in tasks])]

@@ -14,7 +14,7 @@ from coordinator.api.v1.state_pb2 import WriteRequest
 from coordinator.common.model.blob_layout import HEAD, USAGE, holder_row
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.model.keys import BLOB_PREFIX
-from coordinator.features.blobs.reference import parse_reference
+from coordinator.features.blobs.reference import references_of
 from worker_agent.cluster.storage.interface import Reader
 
 
@@ -26,7 +26,9 @@ def with_holders(request: WriteRequest, reader: Reader) -> WriteRequest | Refuse
     """
     result = request
     for mutation in request.mutations:
-        if (reference := parse_reference(mutation.put)) and not mutation.key.startswith(BLOB_PREFIX):
+        if mutation.key.startswith(BLOB_PREFIX):
+            continue
+        for reference in references_of(mutation.put):
             head = BlobHead.FromString(b"".join(each.value for each in reader.get(request.user, [HEAD + reference.id])))
             is_complete = head.HasField("size_bytes") and head.size_bytes == reference.size_bytes
             if not is_complete or head.is_marked or head.is_deleted:

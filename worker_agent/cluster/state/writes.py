@@ -49,6 +49,7 @@ from coordinator.common.model.keys import (
     check_user_id,
 )
 from coordinator.common.model.logs import LOG_MARKER, POSITION_MAX, WRITE_ENTRIES_MAX, WRITE_LOGS_MAX, holds_log
+from coordinator.common.model.unset_lists import LIST_INLINE_BYTES_MAX, ROW_MARK, split_row
 from coordinator.common.rpc.fingerprints import FINGERPRINT_BYTES, write_fingerprint
 from coordinator.common.schedule.rate import check_rate, runs_per_minute
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, VALUE_BYTES_MAX, parse_reference
@@ -449,7 +450,7 @@ def check_write(request: state_pb2.WriteRequest) -> None:
         if mutation.put == LOG_MARKER:
             raise InvalidRequest(f"the value of key {mutation.key!r} is what marks a log; copy a log with append")
         if mutation.key < JOURNAL_PREFIX:
-            _check_value(mutation)
+            _check_value(mutation, may_have_list=request.include_hidden)
         total += item_bytes(mutation.key, mutation.put)
     if total > WRITE_BYTES_MAX:
         raise InvalidRequest(
@@ -487,8 +488,13 @@ def _check_log_changes(request: state_pb2.WriteRequest) -> int:
     return total
 
 
-def _check_value(mutation: state_pb2.Mutation) -> None:
-    size_bytes, bytes_max = len(value := mutation.put), ROW_INLINE_BYTES_MAX
+def _check_value(mutation: state_pb2.Mutation, *, may_have_list: bool) -> None:
+    value = mutation.put
+    if value.startswith(ROW_MARK):
+        value, unset = split_row(value)
+        if not may_have_list or len(unset) > LIST_INLINE_BYTES_MAX or value.startswith(ROW_MARK):
+            raise InvalidRequest(f"the value of key {mutation.key!r} starts with the reserved {ROW_MARK!r}; encode it")
+    size_bytes, bytes_max = len(value), ROW_INLINE_BYTES_MAX
     if reference := parse_reference(value):  # Named blobs, whose keys are hidden, may have any size.
         size_bytes, bytes_max = reference.size_bytes * (mutation.key < SYSTEM_PREFIX), VALUE_BYTES_MAX
     if size_bytes > bytes_max:
@@ -547,7 +553,7 @@ def read(request: state_pb2.ReadRequest, reader: Reader) -> state_pb2.ReadRespon
     for item in items:
         if item.value == LOG_MARKER:
             raise holds_log(item.key)
-    return state_pb2.ReadResponse(items=map(_item, items))
+    return state_pb2.ReadResponse(items=_items_for(request, items))
 
 
 def _check_response_size(total: int) -> None:
@@ -580,15 +586,15 @@ def _scan(request: state_pb2.ScanRequest, reader: Reader) -> state_pb2.ScanRespo
         items = reader.scan(request.user, start, request.prefix, step)
         for item in items:
             if item.key.startswith(SYSTEM_PREFIX) and not request.include_hidden:  # Hidden keys sort last.
-                return state_pb2.ScanResponse(items=map(_item, found))
+                return state_pb2.ScanResponse(items=_items_for(request, found))
             total += len(item.value)
             if len(found) == limit or (found and total > READ_BYTES_MAX):
-                return state_pb2.ScanResponse(items=map(_item, found), next_key=item.key)
+                return state_pb2.ScanResponse(items=_items_for(request, found), next_key=item.key)
             found.append(item)
         if len(items) < step:
             break
         start = _after(items[-1].key)
-    return state_pb2.ScanResponse(items=map(_item, found))
+    return state_pb2.ScanResponse(items=_items_for(request, found))
 
 
 def _after(key: str) -> str:
@@ -602,5 +608,8 @@ def describe(request: state_pb2.DescribeUserRequest, reader: Reader) -> state_pb
     return state_pb2.DescribeUserResponse(keys=size.keys, bytes=size.bytes)
 
 
-def _item(item: StateItem) -> state_pb2.Item:
-    return state_pb2.Item(key=item.key, value=item.value, version=item.version)
+def _items_for(request: state_pb2.ReadRequest | state_pb2.ScanRequest, rows: list[StateItem]) -> list[state_pb2.Item]:
+    """Return the items of a response. Only those who may see hidden rows get the values' lists of unset fields."""
+    if request.include_hidden:
+        return [state_pb2.Item(key=row.key, value=row.value, version=row.version) for row in rows]
+    return [state_pb2.Item(key=row.key, value=split_row(row.value)[0], version=row.version) for row in rows]

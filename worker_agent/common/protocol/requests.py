@@ -73,6 +73,10 @@ class Invocation(NamedTuple):
     """The version of the app that runs the attempt, or "" outside a worker."""
     cluster_version: int = CLUSTER_VERSION
     """The cluster version when the task was accepted. The task keeps the rules of that version."""
+    current_cluster_version: int = CLUSTER_VERSION
+    """The cluster version now, which decides the forms that the attempt may store."""
+    unset_fields: str = ""
+    """The list of the unset fields in `arguments`, if they are the result of a pipeline's previous stage."""
 
     @property
     def is_strict(self) -> bool:
@@ -126,7 +130,7 @@ class Changes:
     """What a handler has changed and not yet committed. All of it commits in one atomic write."""
 
     writes: dict[str, str | None] = field(default_factory=dict)
-    """State values as JSON; None deletes the key."""
+    """State values as JSON, joined with their unset fields (unset_lists.py). None deletes the key."""
     size_bytes: int = 0
     """The total size of the changes, which must fit one write."""
     logs: dict[str, LogChange] = field(default_factory=dict)
@@ -525,7 +529,7 @@ class ListSchedules(Request[str]):
 
 
 class Result(Request[tuple[str, str]]):
-    """Wait for a task. Return its result, which may be a reference, and its user."""
+    """Wait for a task. Return its result, as from `store_value` and joined with its unset fields, and its user."""
 
     task_id: str
 

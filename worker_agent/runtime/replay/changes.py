@@ -1,6 +1,7 @@
 """Keep a handler's uncommitted changes small enough for one write. No I/O."""
 
 from coordinator.common.model.errors import PayloadTooLarge
+from coordinator.common.model.unset_lists import LIST_INLINE_BYTES_MAX, split_unset
 from coordinator.features.blobs.reference import REFERENCE_CHARS_MAX, ROW_INLINE_BYTES_MAX
 from worker_agent.common.protocol.requests import Changes
 
@@ -29,7 +30,11 @@ def add_write(changes: Changes, key: str, text: str | None) -> None:
 
 
 def _size_bytes(key: str, text: str | None) -> int:
-    value_bytes = len((text or "").encode())
+    value, unset = split_unset(text or "")
+    value_bytes = len(value.encode())
     if value_bytes > ROW_INLINE_BYTES_MAX:
         value_bytes = REFERENCE_CHARS_MAX  # It becomes a blob, and the write holds only its reference.
-    return len(key.encode()) + value_bytes
+    list_bytes = len(unset.encode())
+    if list_bytes > LIST_INLINE_BYTES_MAX:
+        list_bytes = REFERENCE_CHARS_MAX
+    return len(key.encode()) + value_bytes + list_bytes

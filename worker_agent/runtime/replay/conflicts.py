@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import NoReturn, Protocol
 
 from coordinator.features.blobs.reference import NAME_PREFIX, WORKSPACE_KEY
-from coordinator.fleet.tasks.unset_spacing import SPACED_KEY_END, without_spacing
 from worker_agent.common.protocol.requests import Changes, ReadState, Runtime
 from worker_agent.errors import Released, StaleRead
 from worker_agent.runtime.replay.entries.identity import digest
@@ -23,7 +22,7 @@ from worker_agent.runtime.replay.order import Order
 from worker_agent.runtime.replay.state.actions import describe_action
 from worker_agent.runtime.replay.state.seen import JOURNAL_START, InnerRead, OwnRead, SeenValues
 from worker_agent.runtime.replay.writer import JournalWriter
-from worker_agent.runtime.values.blobs import is_same_value
+from worker_agent.runtime.values.blobs import has_same_json, is_same_value
 
 ADVICE = "read and write it inside ctx.transaction"
 
@@ -149,10 +148,8 @@ class Conflicts:
     async def _is_current(self, own: OwnRead, current: str | None) -> bool:
         if await is_same_value(self._runtime, current, own.text):
             return True
-        if own.is_committed and own.text and SPACED_KEY_END in own.text:
-            # A replay has made this text anew, but 0.1.0 may have stored it.
-            return await is_same_value(self._runtime, current, without_spacing(own.text))
-        return False
+        # A replay has made this text anew. An earlier version may have stored its unset fields in another form.
+        return own.is_committed and await has_same_json(self._runtime, current, own.text)
 
     async def _merge_files(self, own: OwnRead, inner: list[InnerRead], current: str) -> None:
         assert self.files is not None

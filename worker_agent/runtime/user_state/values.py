@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-import json
+from collections.abc import Callable
 from functools import partial
 from typing import Any
-
-from pydantic import PydanticUserError
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.logs import holds_log
 from coordinator.features.blobs.transfer import load_value
-from coordinator.fleet.tasks.unset_spacing import restore_unset
+from coordinator.fleet.tasks.unset_fields import load_with_unset
 from worker_agent.common.protocol.requests import ReadState, Runtime
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.changes import add_write
 from worker_agent.runtime.values.blobs import TaskBlobs
-from worker_agent.runtime.values.payloads import decoder, encode, first_problem, refuse_stringified
+from worker_agent.runtime.values.payloads import encode, refuse_stringified
 
 
 def encode_value(key: str, value: Any) -> str:
     """Return a value as JSON. Raises InvalidRequest if it has no JSON form, or would come back as something else."""
     subject = f"the value of state key {key!r}"
-    text = encode(value, subject, is_typed=True, keeps_unset=True)
+    text = encode(value, subject, is_typed=True)
     is_stringified = text.startswith('"') and not isinstance(value, str)
     if is_stringified:
         kind = type(value).__name__
@@ -34,8 +32,10 @@ def encode_value(key: str, value: Any) -> str:
     return text
 
 
-async def read_value(replay: Replay, runtime: Runtime, key: str, *, default: Any, hint: Any = None) -> Any:
-    """Return a key's uncommitted value, or else its committed one. It is converted to the type `hint`, if given."""
+async def read_value(
+    replay: Replay, runtime: Runtime, key: str, *, default: Any, decode: Callable[[str], Any] | None = None
+) -> Any:
+    """Return a key's uncommitted value, or else its committed one. Without `decode`, it is plain JSON."""
     changes = replay.changes
     if key in changes.logs:
         raise holds_log(key)
@@ -49,27 +49,12 @@ async def read_value(replay: Replay, runtime: Runtime, key: str, *, default: Any
 
     text = await load_value(TaskBlobs(runtime), text)  # A large value is only the reference of a blob so far.
     replay.admit(text)
-    if hint is not None:
-        return _decode_as(hint, text, key)
+    if decode:
+        return decode(text)
     try:
-        return json.loads(text)
+        return load_with_unset(text)
     except ValueError as error:
         raise InvalidRequest(f"state key {key!r} does not hold JSON ({error}); overwrite or delete it") from None
-
-
-def _decode_as(hint: Any, text: str, key: str) -> Any:
-    try:
-        decode = decoder(hint)
-    except NameError, TypeError, PydanticUserError:
-        raise InvalidRequest(f"cannot read state key {key!r} as {hint!r}; pass a type that pydantic knows") from None
-    try:
-        value = decode(text)
-    except ValueError as error:
-        raise InvalidRequest(
-            f"state key {key!r} does not fit {hint!r} ({first_problem(error)}); read it without a type, or overwrite it"
-        ) from None
-    restore_unset(value, text)
-    return value
 
 
 def put_value(replay: Replay, key: str, text: str) -> None:

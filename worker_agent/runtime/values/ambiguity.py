@@ -177,26 +177,6 @@ def _fields(node: dict[str, Any]) -> dict[str, Any] | None:
     return None
 
 
-def check_renames(stored: Any, restored: Any) -> None:
-    """Raise ValueError if an object in plain JSON has both lost a value and gained a field. Either alone is fine."""
-    if isinstance(stored, list) and isinstance(restored, list):
-        for pair in zip(stored, restored, strict=False):
-            check_renames(*pair)
-    elif isinstance(stored, dict) and isinstance(restored, dict):
-        gained = {key: value for key, value in restored.items() if key not in stored}
-        lost = []
-        for key in sorted(stored.keys() - restored.keys()):
-            aliases = [name for name, value in gained.items() if value == stored[key]]
-            if aliases:  # The value has only moved to its field's new name.
-                del gained[aliases[0]]
-            else:
-                lost.append(key)
-        if lost and gained:
-            raise ValueError(f"it has the field {lost[0]!r:.100} instead of {min(gained)!r:.100}")
-        for key in stored.keys() & restored.keys():
-            check_renames(stored[key], restored[key])
-
-
 def forbid_unknown_fields(node: dict[str, Any]) -> dict[str, Any]:
     """Make a class refuse the fields that it lacks, unless it has its own setting for `extra`."""
     if node["type"] not in CLASS_KINDS or node.get("config", {}).get("extra_fields_behavior") in ("allow", "ignore"):

@@ -15,8 +15,10 @@ from __future__ import annotations
 import base64
 from typing import NamedTuple
 
+from coordinator.common.model.unset_lists import split_unset
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, Reference, parse_reference
 from coordinator.features.blobs.transfer import is_large, load_value, store_value
+from coordinator.fleet.tasks.unset_spacing import without_spacing
 from worker_agent.common.protocol.requests import Changes, FinishBlob, OpenBlob, ReadBlobPart, Runtime, WriteBlobPart
 
 
@@ -67,6 +69,19 @@ async def is_same_value(runtime: Runtime, first: str | None, second: str | None)
         return True
     if not first or not second:
         return False
-    if bool(parse_reference(first)) == bool(parse_reference(second)):
+    if _references_in(first) == _references_in(second):
         return False  # Only a text and a reference can differ and still be the same value.
     return await load_value(TaskBlobs(runtime), first) == await load_value(TaskBlobs(runtime), second)
+
+
+def _references_in(stored: str) -> list[bool]:
+    """Return whether a value is a reference, and whether its list of unset fields is."""
+    return [parse_reference(part) is not None for part in split_unset(stored)]
+
+
+async def has_same_json(runtime: Runtime, first: str | None, second: str | None) -> bool:
+    """Like `is_same_value`, whichever fields are unset."""
+    if not first or not second:
+        return first == second
+    texts = [await load_value(TaskBlobs(runtime), split_unset(each)[0]) for each in (first, second)]
+    return without_spacing(texts[0]) == without_spacing(texts[1])

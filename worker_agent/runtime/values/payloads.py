@@ -17,12 +17,21 @@ from pydantic_core import CoreConfig, SchemaValidator
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.blobs.reference import VALUE_BYTES_MAX, check_value_size
+from coordinator.fleet.tasks.arguments import arguments_to_json
 from coordinator.fleet.tasks.losses import report_losses
-from coordinator.fleet.tasks.payloads import arguments_to_json, is_pydantic_2_12, to_json, to_plain
-from coordinator.fleet.tasks.unset_fields import find_unset, is_model
-from coordinator.fleet.tasks.unset_spacing import restore_unset
+from coordinator.fleet.tasks.model_fields import is_model
+from coordinator.fleet.tasks.payloads import is_pydantic_2_12, to_json, to_plain
+from coordinator.fleet.tasks.unset_fields import find_unset
 from worker_agent.runtime.values import shapes
-from worker_agent.runtime.values.ambiguity import CLASS_KINDS, check_renames, field_paths, find_ambiguity, nodes
+from worker_agent.runtime.values.ambiguity import (
+    CLASS_KINDS,
+    field_paths,
+    find_ambiguity,
+    forbid_unknown_fields,
+    has_classes,
+    nodes,
+)
+from worker_agent.runtime.values.field_changes import RenamedField, UnreadableValue, find_leftovers
 from worker_agent.runtime.values.sameness import is_equal, is_identical
 
 LISTED_ERRORS_MAX = 10_000
@@ -38,19 +47,17 @@ def encode(
     *,
     converts_keys: bool = False,
     is_typed: bool = False,
-    keeps_unset: bool = False,
 ) -> str:
     """Return a value as JSON; see `to_plain` for the rules.
 
     Args:
         is_typed: The reader may restore its types, and then takes it for the same value. See losses.py.
-        keeps_unset: Let `restore_unset` find the unset fields of its models.
 
     Raises:
         InvalidRequest: The value has no JSON form, or exceeds `bytes_max`. The message refers to it as `what`.
     """
     try:
-        text = to_json(value, converts_keys=converts_keys, keeps_unset=keeps_unset)
+        text = to_json(value, converts_keys=converts_keys)
         if is_typed:
             report_losses(value)
     except ValueError as error:
@@ -143,13 +150,34 @@ def _build_validator(schema: Any) -> SchemaValidator:
 def _result_decoder(hint: Any) -> Callable[[str], Any]:
     """Like `decoder`, for JSON that another version may have written. A renamed field must not take its default."""
     decode = decoder(hint)
+    has_defaults = any(each["type"] == "default" for each in nodes(_schema(hint)))
 
     def decode_checked(text: str) -> Any:
-        value = decode(text)
-        check_renames(json.loads(text), to_plain(value, converts_keys=True, unknown=lambda _: None))
+        try:
+            value = decode(text)
+        except ValueError as error:
+            raise find_rename(hint, text) or error from None
+        for leftover in find_leftovers(value, json.loads(text), may_ignore=False) if has_defaults else ():
+            leftover.check()
         return value
 
-    return decode_checked if any(each["type"] == "default" for each in nodes(_schema(hint))) else decode
+    return decode_checked
+
+
+@lru_cache(1024)
+def reads_classes(hint: Any) -> bool:
+    """Return whether a type has a model or a dataclass at any depth."""
+    return has_classes(_schema(hint))
+
+
+def find_rename(hint: Any, text: str) -> RenamedField | None:
+    """Return the rename of a required field that keeps some JSON from fitting a type, if there is one."""
+    try:
+        decoder(hint, forbid_unknown_fields)(text)
+    except pydantic.ValidationError as error:
+        classes = {node["cls"] for node in nodes(_schema(hint)) if node["type"] in CLASS_KINDS and "cls" in node}
+        return RenamedField.among(error.errors(), classes) if error.error_count() <= LISTED_ERRORS_MAX else None
+    return None
 
 
 def _rewrite(schema: Any, change: Change) -> Any:
@@ -264,7 +292,7 @@ class ResultType(NamedTuple):
                 text = to_json(value, converts_keys=True)
                 unset = find_unset(value)
                 if unset:
-                    text = shapes.annotated_text(text, unset)
+                    text = shapes.annotated_text(text, to_json(unset))
                 restored = self.decode(text)
                 if is_same(restored, value):
                     return text, restored
@@ -283,7 +311,7 @@ def _decode_result(hint: Any, text: str) -> Any:
 ANY_TYPE = ResultType(partial(_decode_result, Any), keeps_types=True)
 """Keeps the types of a value that has no annotation."""
 JSON_TEXT = ResultType(decode=str, is_stored_as_given=True)
-"""Keeps JSON text as it is, with the spacing of its unset fields."""
+"""Keeps JSON text as it is."""
 
 
 @lru_cache(1024)
@@ -309,14 +337,15 @@ def task_result_decoder(name: str, hint: Any) -> Callable[[str], Any]:
 
     def restore(text: str) -> Any:
         try:
-            value = decode(text)
+            return decode(text)
+        except RenamedField as error:
+            subject = f"task {name!r} has succeeded, but its result does not fit the function's return type"
+            raise UnreadableValue(subject, error.summary, error.advice) from None
         except ValueError as error:
             raise InvalidRequest(
                 f"task {name!r} has succeeded, but its result does not fit the function's return type "
                 f"({first_problem(error)}); {advice}"
             ) from None
-        restore_unset(value, text)
-        return value
 
     return restore
 

@@ -14,7 +14,8 @@ A value that JSON can hold is stored as just that. Any other is stored as `{"$mo
     ["annotated", unset fields]     a whole value, to be validated by its annotation; see unset_fields.py
 
 The first item of a list names its kind, so the tags of standard types and of families must differ.
-A model's own JSON has every field. So a value with a "model_json" also lists its unset fields, under a third key.
+A model's own JSON has every field. So a value with a "model_json" or a `ModelDict` also lists its unset fields, under a
+third key.
 
 For example, `{"total": Decimal("1.50")}` is `{"$models":{"total":"Decimal"},"value":{"total":"1.50"}}`.
 
@@ -31,9 +32,10 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from coordinator.common.model.unset_lists import join_unset, split_unset
 from coordinator.fleet.tasks.losses import report_losses
 from coordinator.fleet.tasks.payloads import from_numpy, to_json
-from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS, find_unset, mark_unset
+from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS, ModelDict, find_unset, mark_unset
 from worker_agent.runtime.values import stored_classes
 from worker_agent.runtime.values.standard_types import BY_CLASS, BY_TAG, AttributeDict, StandardType
 from worker_agent.runtime.values.stored_classes import FAMILIES, ModelShape
@@ -45,6 +47,8 @@ PLACE_CHARS_MAX = 200
 _MODEL = "model"
 _MODEL_JSON = "model_json"
 _ANNOTATED = "annotated"
+_ANNOTATED_START = f'{PREFIX}["{_ANNOTATED}",'
+_ANNOTATED_MIDDLE = '],"value":'
 
 Shape = Any
 Decoders = Callable[[Any], Callable[[str], Any]]
@@ -87,7 +91,7 @@ class Packed:
 
     def text(self) -> str:
         """Return plain JSON if that is enough, and otherwise `text_with_shape`."""
-        if self.shape is None:
+        if self.shape is None and not self._unset:
             text = _encode(self.plain)
             if not text.startswith(PREFIX):
                 return text
@@ -113,6 +117,9 @@ class Packed:
             return list(items.values()), shapes
         elif kind is dict and _has_text_keys(value):
             return self._pack_items(value)
+        elif kind is ModelDict:
+            self._has_model_json = True
+            return self._pack(dict(value))
         else:
             fits_json = value is None or kind is bool
         if fits_json:
@@ -199,9 +206,23 @@ def _has_text_keys(mapping: dict[Any, Any]) -> bool:
     return set(map(type, mapping)) <= {str} and _is_unicode("".join(mapping))
 
 
-def annotated_text(plain_text: str, unset: dict[str, Any]) -> str:
+def annotated_text(plain_text: str, unset: str) -> str:
     """Return the text for a value that its annotation restores, but for the unset fields of its models."""
-    return _encode({"$models": [_ANNOTATED, unset], "value": json.loads(plain_text)})
+    return _ANNOTATED_START + unset + _ANNOTATED_MIDDLE + plain_text + "}"
+
+
+def result_to_entry(joined: str) -> str:
+    """Return a task's result, joined with its unset fields, as the JSON of a journal entry."""
+    text, unset = split_unset(joined)
+    return annotated_text(text, unset or "{}") if unset or text.startswith(_ANNOTATED_START) else text
+
+
+def result_from_entry(entry: str) -> str:
+    """Undo `result_to_entry`."""
+    if not entry.startswith(_ANNOTATED_START):
+        return entry
+    _, end = json.JSONDecoder().raw_decode(entry, len(_ANNOTATED_START))
+    return join_unset(entry[end + len(_ANNOTATED_MIDDLE) : -1], entry[len(_ANNOTATED_START) : end])
 
 
 def unpack(text: str, decoders: Decoders, hint: Any) -> Any:
@@ -214,15 +235,12 @@ def unpack(text: str, decoders: Decoders, hint: Any) -> Any:
     match stored.get("$models"):
         case [kind, unset] if kind == _ANNOTATED:
             value = decoders(hint)(_encode(stored.get("value")))
-            mark_unset(value, unset)
-            return value
+            return mark_unset(value, unset)
     try:
         value = _restore(stored["value"], stored["$models"], decoders)
     except (ArithmeticError, AttributeError, LookupError, TypeError) as error:
         raise ValueError(f"{type(error).__name__}: {error}") from None
-    if UNSET_FIELDS in stored:
-        mark_unset(value, stored[UNSET_FIELDS])
-    return value
+    return mark_unset(value, stored.get(UNSET_FIELDS))
 
 
 def _restore(plain: Any, shape: Shape, decoders: Decoders) -> Any:

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from pydantic import AnyUrl, BaseModel
 
 from coordinator.fleet.tasks.losses import excluded_values, private_data
+from worker_agent.runtime.values.field_changes import RenamedField, follow_renames
 
 SCALARS = frozenset({str, int, float, bool, type(None)})
 _STORED_PACKAGES = {"coordinator.fleet": "coordinator.features"}
@@ -64,9 +65,10 @@ def _check_fields(kind: type, *, missing: dict[str, bool], removed: Collection[s
         missing: For each field without a stored value, whether it has a default.
         removed: The stored fields that the class has lost.
     """
+    if missing and removed:  # One may be the other's new name, and must not take its default.
+        raise RenamedField(kind.__name__, leftover=removed, missing=missing)
     for name, has_default in missing.items():
-        # If another field is gone, this one may be its new name, and must not take its default.
-        if removed or not has_default:
+        if not has_default:
             raise ValueError(f"{kind.__name__} was stored without its field {name!r}")
 
 
@@ -97,6 +99,7 @@ def _enum_from_parts(kind: type[Enum], stored: Any) -> Enum:
 
 
 def _named_tuple_from_parts(kind: Any, values: dict[str, Any]) -> Any:
+    values = follow_renames(kind, values)
     missing = {name: name in kind._field_defaults for name in kind._fields if name not in values}
     _check_fields(kind, missing=missing, removed=values.keys() - set(kind._fields))
     with_defaults = kind._field_defaults | values
@@ -114,6 +117,7 @@ def _dataclass_to_parts(value: Any) -> list[dict[str, Any]]:
 
 def _dataclass_from_parts(kind: Any, parts: list[dict[str, Any]]) -> Any:
     stored, others = parts
+    stored = follow_renames(kind, stored)
     fields = {each.name: each for each in dataclasses.fields(kind)}
     values = {name: each for name, each in stored.items() if name in fields}
     missing = {}
@@ -202,7 +206,9 @@ def construct_model(shape: ModelShape, values: dict[str, Any]) -> BaseModel:
     fields = kind.model_fields
     extra_values = {key: values.pop(key) for key in shape.extra}
     private = {key: values.pop(key) for key in kind.__private_attributes__ if key in values}
-    removed = {key for key in values if key not in fields and key in shape.given}
+    given = set(follow_renames(kind, dict.fromkeys(shape.given)))
+    values = follow_renames(kind, values)
+    removed = {key for key in values if key not in fields and key in given}
     missing = {
         key: not field.is_required() for key, field in fields.items() if key not in values and key not in shape.absent
     }
@@ -210,7 +216,7 @@ def construct_model(shape: ModelShape, values: dict[str, Any]) -> BaseModel:
     values = {key: value for key, value in values.items() if key not in removed}
     # The SDKs override this method with one that would convert the values again.
     construct = vars(BaseModel)["model_construct"].__func__
-    model: BaseModel = construct(kind, set(shape.given) - removed, **values)
+    model: BaseModel = construct(kind, given - removed, **values)
     vars(model).update(values)
     if model.__pydantic_private__ is not None:
         model.__pydantic_private__.update(private)

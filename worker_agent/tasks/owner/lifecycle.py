@@ -212,6 +212,7 @@ def end_attempt(
 def _succeed(row: TaskRow, result: AttemptResult, now_ms: int) -> None:
     task = row.task
     task.result = result.result
+    task.unset_fields = result.unset_fields
     task.finish_reason = result.finish_reason[:ERROR_CODE_CHARS_MAX]
     task.pauses = 0
     task.outage_unix_ms = 0
@@ -357,10 +358,10 @@ def next_stage(task: Task, now_ms: int) -> task_pb2.TaskSubmission:
     position.stage += 1
     position.instance_pool = ""
     stage = position.definition.stages[position.stage]
-    result = task.result or "null"
+    position.unset_fields = task.unset_fields and _as_argument(stage.parameter, task.unset_fields)
     return task_pb2.TaskSubmission(
         name=stage.task,
-        arguments=f"{{{json.dumps(stage.parameter)}:{result}}}" if stage.parameter else result,
+        arguments=_as_argument(stage.parameter, task.result or "null"),
         user=task.user,
         priority=task.priority,
         priority_max=task.priority_max,
@@ -376,6 +377,11 @@ def next_stage(task: Task, now_ms: int) -> task_pb2.TaskSubmission:
         schedule=task.schedule,
         is_committed=True,
     )
+
+
+def _as_argument(parameter: str, text: str) -> str:
+    """Put JSON or a reference under a parameter's name. A stage without one takes the text as all its arguments."""
+    return f"{{{json.dumps(parameter)}:{text}}}" if parameter else text
 
 
 def time_left_s(task: Task, now_ms: int) -> float:

@@ -25,6 +25,7 @@ def publish(task: Task) -> TaskInfo:
         state=task.state,
         arguments=task.arguments,
         result=task.result,
+        unset_fields=task.unset_fields,
         finish_reason=task.finish_reason,
         error=task.error,
         error_code=task.error_code,
@@ -87,6 +88,7 @@ def publish(task: Task) -> TaskInfo:
     if task.HasField("pipeline"):
         info.pipeline.definition.CopyFrom(task.pipeline.definition)
         info.pipeline.stage = task.pipeline.stage
+        info.pipeline.unset_fields = task.pipeline.unset_fields
     return info
 
 
@@ -150,6 +152,7 @@ def for_list(task: TaskInfo) -> TaskInfo:
         summary.wait.children.extend(task.wait.children[:WAITS_LISTED])
     if task.HasField("pipeline"):
         summary.pipeline.CopyFrom(task.pipeline)
+        summary.pipeline.ClearField("unset_fields")
     return summary
 
 
@@ -167,6 +170,7 @@ def for_user(task: TaskInfo) -> TaskInfo:
         state=task.state,
         arguments=task.arguments,
         result=task.result,
+        unset_fields=task.unset_fields,
         finish_reason=task.finish_reason,
         error_code=task.error_code,
         waiting_reason=task.waiting_summary,

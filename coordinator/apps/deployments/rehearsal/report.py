@@ -72,7 +72,7 @@ class Report:
         """One sentence with the first cause of a refusal and its remedy, or "" if a deployment may go ahead."""
         if self.would_pause:
             return (
-                f"{_count_tasks(self.would_pause)} would pause; put the changed call behind ctx.patched, or, if tasks "
+                f"{_count_tasks(self.would_pause)} would pause; follow the advice for each difference, or, if tasks "
                 "have begun on two versions, see tools/docs/deploy/rehearsal.md#after-a-forced-change"
             )
         if self.would_lose_handler:
@@ -203,9 +203,9 @@ def _group_text(label: str, group: Group) -> str:
     if group.difference:
         lines.append(f"  {group.difference.summary}")
         lines.append(f"  at {group.difference.location} (difference {group.difference_id})")
+        if group.difference.advice:
+            lines.append(f"  {group.difference.advice}")
         if group.difference.can_keep_reply:
-            if group.difference.advice:  # It says when the command below is safe.
-                lines.append(f"  {group.difference.advice}")
             command = f"clusterctl tasks keep-replies --difference {group.difference_id}"
             lines.append(f"  if the change is harmless, `{command}` lets them go on after the deployment")
     if group.reason:

@@ -81,9 +81,9 @@ def test_a_type_of_a_library_is_usable() -> None:
 def test_a_renamed_field_does_not_take_its_default() -> None:
     """This holds for the results of steps and of tasks, at any depth."""
     hint, text = model(quotes=list.__class_getitem__(model(amount=(int, 0)))), '{"quotes":[{"cents":500}]}'
-    with pytest.raises(ValueError, match="'cents' instead of 'amount'"):
+    with pytest.raises(ValueError, match="'cents', but the code has 'amount' instead"):
         ResultType.of(annotated({"return": hint})).decode(text)
-    with pytest.raises(InvalidRequest, match="'cents' instead of 'amount'"):
+    with pytest.raises(InvalidRequest, match="'cents', but the code has 'amount' instead"):
         task_result_decoder("quote", hint)(text)
 
 

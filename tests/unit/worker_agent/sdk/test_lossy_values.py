@@ -3,10 +3,11 @@
 import asyncio
 import json
 from collections import deque
+from copy import deepcopy
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal, Self, cast
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -20,16 +21,26 @@ from pydantic import (
     PlainValidator,
     PrivateAttr,
     RootModel,
+    model_serializer,
     model_validator,
 )
 
+from coordinator.api.v1.state_pb2 import Mutation, ReadRequest, WriteRequest
 from coordinator.client import InvalidArguments, InvalidRequest
+from coordinator.common.model.unset_lists import join_unset
 from coordinator.fleet.tasks import payloads
+from coordinator.fleet.tasks.arguments import arguments_to_json
 from coordinator.fleet.tasks.losses import refuses_losses
+from coordinator.fleet.tasks.unset_fields import find_unset, load_with_unset, with_unset
+from coordinator.fleet.tasks.unset_spacing import without_spacing
 from tests.unit.worker_agent.sdk.test_replay import crash_once, from_before_upgrade, retried, run, serve
 from tests.unit.worker_agent.sdk.test_step_values import returning
 from worker_agent import App, Context, Step
+from worker_agent.cluster.state import writes
+from worker_agent.runtime.replay.entries.identity import identify
+from worker_agent.runtime.user_state import typed_values
 from worker_agent.runtime.values.payloads import ResultType, task_result_decoder
+from worker_agent.sdk.handler import Handler
 from worker_agent.testing import AppTester
 
 # Unset fields
@@ -277,7 +288,14 @@ async def test_a_renamed_field_of_the_state_stays_unset() -> None:
     assert await run(serve(handler)) == [{"city": "Oslo"}]
 
 
-async def test_a_model_that_0_1_0_has_put_is_no_conflict_for_the_replay(monkeypatch: pytest.MonkeyPatch) -> None:
+SPACED = '{"city":"Oslo","street"  :null}'
+"""What 0.2.0 has stored for `Address(city="Oslo")`."""
+
+
+@pytest.mark.parametrize("text", [SPACED, without_spacing(SPACED)])
+async def test_a_model_that_an_earlier_version_has_put_is_no_conflict(
+    text: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     app = App()
 
     @app.task
@@ -290,16 +308,149 @@ async def test_a_model_that_0_1_0_has_put_is_no_conflict_for_the_replay(monkeypa
 
     async with AppTester(app) as tester:
         with monkeypatch.context() as old_version:
-            old_version.setattr(payloads, "space_unset", lambda _, plain, encode: encode(plain))
+            old_version.setattr(typed_values, "join_unset", lambda *_: text)
             task_id = await tester.start(move, user="ann")
         await tester.signal(task_id, "moved")
         await tester.result(task_id)
 
 
+def test_the_spacing_of_0_2_0_is_still_read() -> None:
+    text = f'[{{"a":{SPACED}}}]'
+    [typed] = load_with_unset(text, task_result_decoder("extract", list[dict[str, Address]]))
+    assert given([typed["a"]]) == [{"city": "Oslo"}]
+    assert json.loads(arguments_to_json({"x": load_with_unset(text)}))["$unset"] == {
+        "x": {"0": {"a": {"street": True}}}
+    }
+
+
+async def test_nothing_is_spaced_and_a_write_without_a_list_clears_it() -> None:
+    async def put(ctx: Context) -> Address:
+        await ctx.state.put("home", Address(city="Oslo"))
+        return Address(city="Oslo")
+
+    async def overwrite(ctx: Context) -> Any:
+        await ctx.state.put("home", {"city": "Oslo", "street": None})
+        await ctx.commit()
+        return given([await ctx.state.get("home", type=Address)])
+
+    async with serve(put, overwrite) as tester:
+        _, row = tester._find(await tester.start("task", user="ann"))
+        assert (row.task.result, row.task.unset_fields) == (without_spacing(SPACED), '{"street":true}')
+        response = writes.read(ReadRequest(user="ann", keys=["home"]), cast(Any, tester._cluster.shard))
+        assert response.items[0].value.decode() == without_spacing(SPACED)
+        assert await tester.run("begin", user="ann") == [{"city": "Oslo", "street": None}]
+
+
+def test_a_caller_cannot_write_what_looks_like_a_list() -> None:
+    mutation = Mutation(key="home", put=join_unset("1", "{}").encode())
+    with pytest.raises(InvalidRequest, match="starts with the reserved"):
+        writes.check_write(WriteRequest(user="ann", mutations=[mutation]))
+
+
+async def test_no_list_is_stored_until_every_worker_can_read_it() -> None:
+    async def handler(ctx: Context) -> Address:
+        await ctx.state.put("home", Address(city="Oslo"))
+        return Address(city="Oslo")
+
+    async with from_before_upgrade(serve(handler)) as tester:
+        _, row = tester._find(await tester.start("task", user="ann"))
+        assert not row.task.unset_fields
+        assert tester._cluster.shard.rows["ann"]["home"].value.decode() == without_spacing(SPACED)
+
+
+@pytest.mark.parametrize("count", [2, 600], ids=["inline", "blobs"])
+@pytest.mark.parametrize("way", ["caller", "parent", "step", "state", "pipeline", "copy"])
+async def test_plain_json_that_is_passed_on_keeps_its_unset_fields(
+    way: str, count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Whoever passes it on does not know its type. A large list is a blob, like a large value."""
+    monkeypatch.setattr(Handler, "is_cheap", lambda *_: True)  # Otherwise a forked process tries large arguments first.
+    app = App()
+    patches = [Patch(name=None, address=Address(city="Oslo"))] * count
+    patches.insert(1, Patch(name="x" * 2_000 * count))
+
+    @app.task
+    async def extract() -> list[Patch]:
+        return patches
+
+    @app.task
+    async def forward(patches: list[dict[str, Any]]) -> Any:
+        return patches
+
+    @app.task
+    async def update(patches: list[Patch]) -> Any:
+        return given([patches[0], patches[-1]])
+
+    @app.task
+    async def parent(ctx: Context) -> Any:
+        plain = await ctx.call("extract")
+        if way == "step":
+            plain = await ctx.step(Step("keep", inputs=[]), returning(plain, Any))
+        if way == "copy":
+            plain = [each | {} for each in deepcopy(plain)]
+        if way == "state":
+            await ctx.state.put("patches", plain)
+            await ctx.commit()
+            plain = await ctx.state.get("patches")
+        await ctx.sleep(86_400)
+        return await ctx.call("update", {"patches": plain})
+
+    app.pipeline("all", extract, forward, update)
+    async with AppTester(app, replay=False) as tester:
+        if way == "caller":
+            result = await tester.run("update", {"patches": await tester.run("extract")})
+        else:
+            result = await tester.run("all" if way == "pipeline" else "parent", user="ann")
+    assert result == [{"name": None, "address": {"city": "Oslo"}}] * 2
+
+
+def test_assigning_to_plain_json_sets_a_field() -> None:
+    plain = load_with_unset(with_unset('{"city":null,"street":null}', Address()))
+    plain["city"] = None
+    assert find_unset(plain) == {"street": True}
+    assert find_unset(plain | {"street": None}) == {}
+
+
+def test_plain_json_is_the_same_input_of_a_step_as_in_0_2_0() -> None:
+    plain = load_with_unset(SPACED)
+    assert identify("log", print, [plain], {}).digest == identify("log", print, [dict(plain)], {}).digest
+
+
+class Tag(BaseModel, frozen=True):
+    name: str
+    color: str | None = None
+
+
+class Wrapped(Address):
+    @model_serializer(mode="wrap")
+    def wrap(self, handler: Any) -> Any:
+        return {"data": handler(self)}
+
+    @model_validator(mode="before")
+    @classmethod
+    def unwrap(cls, data: Any) -> Any:
+        return data.get("data", data)
+
+
+@pytest.mark.parametrize("sent", [set, list])
+async def test_a_set_and_a_serializer_keep_the_unset_fields(sent: Any) -> None:
+    tags = [Tag(name="c"), Tag(name="a", color=None), Tag(name="b")]
+
+    async def handler(ctx: Context, argument: set[Tag]) -> None:
+        await ctx.state.put("tags", sent(tags))
+        for read in (argument, await ctx.state.get("tags", type=set[Tag])):
+            assert given(sorted(read, key=tags.index)) == given(tags)
+        await ctx.state.put("home", Wrapped(city=None))
+        assert (await ctx.state.get("home", type=Wrapped)).model_fields_set == {"city"}
+
+    async with serve(handler) as tester:
+        await tester.run("task", {"argument": sent(tags)}, user="ann")
+
+
 @pytest.mark.parametrize("colon", [":", ": ", " :", " : ", "  : "])
 def test_a_field_is_set_in_the_json_of_0_1_0_or_of_another_program(colon: str) -> None:
     decode = task_result_decoder("extract", Address)
-    assert given([decode(f'{{"street"{colon}null}}')]) == [{"street": None}]
+    assert given([load_with_unset(f'{{"street"{colon}null}}', decode)]) == [{"street": None}]
 
 
 # Values that would become strings
@@ -397,17 +548,17 @@ async def test_a_result_that_is_read_as_text_may_have_any_zone() -> None:
 
 def test_a_client_refuses_a_lost_zone() -> None:
     with pytest.raises(ValueError, match="Europe/Oslo keeps only its offset"):
-        payloads.arguments_to_json({"start": BEFORE_SUMMER})
+        arguments_to_json({"start": BEFORE_SUMMER})
 
 
 async def test_a_lost_zone_is_a_warning_in_a_task_from_before_the_upgrade() -> None:
     """The JSON is what it has always been."""
     refuses_losses.set(False)
     with pytest.warns(RuntimeWarning, match="Europe/Oslo keeps only its offset"):
-        text = payloads.arguments_to_json({"start": BEFORE_SUMMER})
+        text = arguments_to_json({"start": BEFORE_SUMMER})
     assert text == '{"start":"2026-03-28T09:00:00+01:00"}'
     with pytest.warns(RuntimeWarning, match="a time of day in Europe/Oslo would lose its zone"):
-        payloads.arguments_to_json({"start": BEFORE_SUMMER.timetz()})
+        arguments_to_json({"start": BEFORE_SUMMER.timetz()})
 
 
 # Private attributes and excluded fields
@@ -476,7 +627,7 @@ async def test_an_argument_does_not_lose_a_hidden_value_silently(value: Any, pro
     with pytest.raises(InvalidRequest, match=problem):
         await run(serve(handler))
     with pytest.raises(ValueError, match=problem):
-        payloads.arguments_to_json({"value": value})
+        arguments_to_json({"value": value})
     with pytest.warns(RuntimeWarning, match=problem):
         await run(from_before_upgrade(serve(handler)))
 

@@ -194,7 +194,7 @@ async def test_a_deployment_may_add_a_field_but_not_rename_one(monkeypatch: pyte
         with pytest.raises(Crash):
             await run(tester)
         renamed = deploy(("amount", Decimal, Decimal(0)))
-        with pytest.raises(NonDeterministic, match="without its field 'amount'"):
+        with pytest.raises(NonDeterministic, match="'total', but the code has 'amount' instead"):
             await run(tester)
         assert cached[-1] == renamed(Decimal(2))
         deploy("total", ("note", str, "none"))

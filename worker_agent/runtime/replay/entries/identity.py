@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 from coordinator.fleet.tasks.entry_details import Role
 from coordinator.fleet.tasks.json_budget import OverBudget, limited
 from coordinator.fleet.tasks.payloads import to_plain
+from coordinator.fleet.tasks.unset_fields import ModelDict
 from worker_agent.runtime.values.default_fields import find_default_fields, has_fields
 
 _ENCODER = json.JSONEncoder(sort_keys=True)
@@ -247,7 +248,7 @@ class _Inputs:
             self.optional.add(field.name)
             if field.name in self._omitted:
                 del field.holder[field.key]
-        return kind.__name__, plain
+        return (dict if kind is ModelDict else kind).__name__, plain
 
     def _describe_opaque(self, value: object) -> str:
         self.is_opaque = True

@@ -45,6 +45,7 @@ from worker_agent.runtime.replay.waits import Waits
 from worker_agent.runtime.replay.work import Work, before_effect, current_work, report_journaled_call
 from worker_agent.runtime.replay.writer import JournalWriter
 from worker_agent.runtime.tracing import in_step_span, is_traced
+from worker_agent.runtime.values.field_changes import RenamedField
 from worker_agent.runtime.values.payloads import ResultType, first_problem
 
 StepFunction = Callable[[], Awaitable[Any]]
@@ -233,6 +234,9 @@ class Steps:
             kept.add_result(record.path, text)
         try:
             return result_type.decode(self._admit(self._files.with_path(text)))
+        except RenamedField as error:
+            summary = f"in the recorded result of step {record.name!r}, {error.summary}"
+            self._fatal.fail(NonDeterministic(Difference(summary=summary, advice=error.advice, step=record.name)))
         except ValueError as error:
             summary = f"the recorded result of step {record.name!r} does not fit its return type"
             difference = Difference(summary=summary, advice="restore the type", step=record.name)

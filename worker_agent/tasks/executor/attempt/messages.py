@@ -7,6 +7,7 @@ from msgspec.structs import asdict
 from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, AttemptWrite, TaskAssignment
 from coordinator.common.model.errors import InvalidRequest, QuotaExceeded, Refused
+from coordinator.common.model.unset_lists import split_unset
 from coordinator.fleet.tasks import differences, model
 from worker_agent.common.protocol.commands import HandlerResult
 from worker_agent.common.protocol.requests import Invocation
@@ -43,6 +44,8 @@ def invocation_of(assignment: TaskAssignment, app_version: str) -> Invocation:
         accepted_differences=tuple(assignment.accepted_differences),
         app_version=app_version,
         cluster_version=assignment.cluster_version,
+        current_cluster_version=assignment.current_cluster_version,
+        unset_fields=assignment.unset_fields,
     )
 
 
@@ -52,6 +55,7 @@ def result_of_handler(handled: HandlerResult, *, has_late_child: bool) -> Attemp
     del fields["started_s"]  # It belongs in the report.
     if handled.difference:
         fields["difference"] = differences.to_message("", handled.difference)
+    fields["result"], fields["unset_fields"] = split_unset(handled.result)
     result = AttemptResult(**fields)
     result.is_child_late = has_late_child and result.error.startswith(_LATE_CHILD_ERRORS)
     return result

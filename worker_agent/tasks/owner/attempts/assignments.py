@@ -29,6 +29,8 @@ def build_assignment(attempt: OwnerAttempt, context: OwnerContext, now_ms: int) 
     sent.arguments = journal.read_arguments(attempt.tenant, row)
     sent.timeout_s = task.timeout_s
     sent.cluster_version = task.cluster_version
+    sent.current_cluster_version = context.cluster_version()
+    sent.unset_fields = task.pipeline.unset_fields
     sent.is_listener = task.is_listener
     sent.submitted_unix_ms = task.submitted_unix_ms
     sent.claimed_unix_ms = now_ms

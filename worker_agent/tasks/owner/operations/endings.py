@@ -125,6 +125,7 @@ class Endings:
         del task.signals[:]
         del row.watchers[:]
         task.result = ""
+        task.unset_fields = ""
         task.next_task_id = submission.id
         self._table.store(tenant, row)
 

@@ -128,12 +128,14 @@ class Inbox:
         if task.state not in model.FINAL_STATES:
             self._control.add_watcher(tenant, row, message.sender_id)
             return []
+        answering = self._queries.answering_task(tenant, task)
         outcome = Task(
             id=message.watch,
             name=task.name,
             user=task.user,
             state=task.state,
-            result=self._queries.result_of(tenant, task),
+            result=answering.result,
+            unset_fields=answering.unset_fields,
             error=task.error,
             expires_unix_ms=task.expires_unix_ms,
         )

@@ -56,7 +56,9 @@ class Queries:
         if row.signal_ids:
             task.last_signal_id = row.signal_ids[-1]
         if task.taker_id:
-            task.result = self.result_of(tenant, row.task)
+            answering = self.answering_task(tenant, row.task)
+            task.result = answering.result
+            task.unset_fields = answering.unset_fields
         del task.questions[:]
         task.questions.extend(self.open_questions(tenant, row.task))
         return task
@@ -83,11 +85,11 @@ class Queries:
                 task.pauses = 0  # The stored count lasts until the task's next progress, because it sets the backoff.
         return task
 
-    def result_of(self, tenant: Tenant, task: Task) -> str:
-        """Return a task's result. A taken message has the result of the task that took it."""
+    def answering_task(self, tenant: Tenant, task: Task) -> Task:
+        """Return the task that has a task's result: itself, or for a taken message, the task that took it."""
         is_merged = task.taker_id and task.state == lifecycle.SUCCEEDED
         taker = self._table.row(tenant, task.taker_id) if is_merged else None
-        return taker.task.result if taker else task.result
+        return taker.task if taker else task
 
     def open_questions(self, tenant: Tenant, task: Task) -> list[TaskQuestion]:
         """Return a task's unanswered questions to its user. A taken message has those of the task that took it."""

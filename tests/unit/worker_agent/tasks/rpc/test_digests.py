@@ -5,7 +5,7 @@ from typing import Literal
 import pytest
 from pydantic import BaseModel
 
-from coordinator.fleet.tasks.payloads import arguments_to_json
+from coordinator.fleet.tasks.arguments import arguments_to_json
 from worker_agent.tasks.rpc.arguments.digests import digest_arguments
 
 
