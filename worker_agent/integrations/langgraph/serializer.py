@@ -22,6 +22,7 @@ from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer, _create_msgp
 
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent.errors import PermanentError
+from worker_agent.integrations.langgraph.stored_objects import pack_with_leftovers, wrap_reader
 from worker_agent.runtime.app_code import handler_package
 
 _DATA_MODULES = (
@@ -48,13 +49,19 @@ class StrictSerializer(JsonPlusSerializer):
     def __init__(self, allowed: Iterable[tuple[str, ...]] = ()) -> None:
         super().__init__(allowed_msgpack_modules=list(allowed))
 
+    def dumps_typed(self, obj: Any) -> tuple[str, bytes]:
+        """Return a value's format and bytes."""
+        data = pack_with_leftovers(obj)
+        return ("msgpack", data) if data else super().dumps_typed(obj)
+
     def loads_typed(self, data: tuple[str, bytes]) -> Any:
         """Return a stored value. Raises PermanentError if it names anything that is not allowed."""
         format_name, _ = data
         if format_name not in ("null", "bytes", "bytearray", "msgpack"):
             raise PermanentError(f"the thread holds a value in the format {format_name!r:.40}, which is never written")
         allowed: Any = _Allowlist(_listed(self))
-        value = JsonPlusSerializer(__unpack_ext_hook__=_create_msgpack_ext_hook(allowed)).loads_typed(data)
+        hook = wrap_reader(_create_msgpack_ext_hook(allowed), _names_app_class)
+        value = JsonPlusSerializer(__unpack_ext_hook__=hook).loads_typed(data)
         if allowed.refused:
             raise PermanentError(
                 f"the thread holds a {allowed.refused!r:.200}, which is not an imported data class of the app; if you "
@@ -103,13 +110,20 @@ class _Allowlist:
             if name not in vars(module):  # A local or deleted class. LangGraph warns, and returns its fields.
                 return False
             kind = vars(module)[name]
-            if _is_data_class(kind) and (f"{kind.__module__}.".startswith(_DATA_MODULES) or _is_app_class(kind)):
+            if _is_data_class(kind) and (f"{kind.__module__}.".startswith(_DATA_MODULES) or is_app_class(kind)):
                 return True
         self.refused = f"{module_name}.{name}"
         return False
 
 
-def _is_app_class(kind: type) -> bool:
+def _names_app_class(module_name: str, name: str) -> bool:
+    """Return whether a stored name is that of a loaded model, dataclass or named tuple of the app."""
+    kind: Any = getattr(sys.modules.get(module_name), "__dict__", {}).get(name)
+    has_fields = is_dataclass(kind) or hasattr(kind, "__pydantic_fields__") or hasattr(kind, "_asdict")
+    return isinstance(kind, type) and has_fields and is_app_class(kind)
+
+
+def is_app_class(kind: type) -> bool:
     """Return whether a class belongs to the app, even an installed one. Only classes of libraries are distrusted."""
     package = kind.__module__.partition(".")[0]
     app_package = handler_package.get()

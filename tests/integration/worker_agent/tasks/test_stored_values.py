@@ -1,0 +1,112 @@
+"""On a real cluster, a value keeps its unset fields wherever it goes, and a rename erases no stored field."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from coordinator.cli.deploy.command import EXIT_WOULD_REFUSE
+from tests.support.access import clusterctl
+from tests.support.app_cluster import app_cluster
+from tests.support.waiting import WAIT_S, wait_until
+
+pytestmark = pytest.mark.full
+
+APP = """
+from typing import Annotated, TypedDict
+from langgraph.graph import START, StateGraph
+from langgraph.types import interrupt
+from pydantic import AliasChoices, BaseModel, Field
+from worker_agent import App, Context
+from worker_agent.integrations.langgraph import durable
+
+app = App()
+
+class Profile(BaseModel):
+    name: str | None = None
+    phone: str | None = None
+
+class State(TypedDict):
+    phone: str
+
+builder = StateGraph(State).add_node("ask", lambda state: interrupt("Call?") and None).add_edge(START, "ask")
+graph = durable(builder.compile())
+
+@app.task
+async def create(ctx: Context, count: int, size: int) -> list[Profile]:
+    profiles = [Profile(name="x" * size)] * count
+    await ctx.state.put("profiles", profiles)
+    return profiles
+
+@app.task
+async def given(ctx: Context, profiles: list[Profile] = []) -> list[str]:
+    profiles = profiles or await ctx.state.get("profiles", type=list[Profile])
+    return sorted({name for each in profiles for name in each.model_fields_set})
+
+@app.task
+async def visit(ctx: Context) -> dict:
+    profile = await ctx.state.get("profile", type=Profile)
+    await ctx.wait_for("go")
+    await ctx.state.put("profile", profile)
+    return profile.model_dump()
+
+@app.task
+async def call() -> dict:
+    return await graph.ainvoke({"phone": "555"})
+"""
+
+
+def test_unset_fields_are_data(tmp_path: Path) -> None:
+    """They survive the client and an export, as a value or a list of any size. Other readers get plain JSON."""
+    (tmp_path / "people.py").write_text(APP)
+    with app_cluster(tmp_path, "people:app", workers=1, stop_grace_s=0.1) as cluster:
+        client = cluster.client()
+        for user, count, size in (("small", 1, 1), ("many", 3_000, 1), ("large", 3_000, 400)):
+            task = client.tasks.submit("create", {"count": count, "size": size}, user=user)
+            profiles = task.result(WAIT_S)
+            assert client.tasks.submit("given", {"profiles": profiles}).result(WAIT_S) == ["name"]
+
+            text = json.dumps(profiles, separators=(",", ":"))
+            [entry] = client.state.read(user, ["profiles"]).entries
+            assert entry.value.decode() == task.get().result == text
+
+            client.users.export(user, tmp_path / user)
+            clusterctl(cluster, f"users import {user}-copy {tmp_path / user}")
+            assert client.tasks.submit("given", user=f"{user}-copy").result(WAIT_S) == ["name"]
+
+            client.state.put(user, "profiles", entry.value)
+            assert client.tasks.submit("given", user=user).result(WAIT_S) == ["name", "phone"]
+
+
+def test_a_rehearsal_names_a_renamed_field_and_an_alias_keeps_its_value(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alias = 'Field(validation_alias=AliasChoices("mobile", "phone"))'
+    renamed = APP.replace("phone: str", "mobile: str")
+    aliased = APP.replace("phone: str | None", f"mobile: Annotated[str | None, {alias}]")
+    aliased = aliased.replace("phone: str", f"mobile: Annotated[str, {alias}]")
+    for name, source in (("old", APP), ("renamed", renamed), ("aliased", aliased)):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "people.py").write_text(source)
+    with app_cluster(tmp_path / "old", "people:app", workers=1, stop_grace_s=0.1) as cluster:
+        client = cluster.client()
+        client.state.put("ann", "profile", b'{"name": "Ann", "phone": "555"}')
+        visit, call = (client.tasks.submit(name, user="ann") for name in ("visit", "call"))
+        wait_until(lambda: visit.get().wait.signals and call.get().wait.signals, "both wait")
+
+        monkeypatch.chdir(tmp_path / "renamed")
+        report = clusterctl(cluster, "deploy --dry-run people:app", EXIT_WOULD_REFUSE)
+        for kind in ("Profile", "State"):
+            assert f"a stored {kind} has the field 'phone', but the code has 'mobile' instead" in report
+        assert report.count(alias) == 2
+        assert "555" not in report
+        assert "ctx.patched" not in report
+
+        monkeypatch.chdir(tmp_path / "aliased")
+        clusterctl(cluster, "deploy people:app --grace 0")
+        visit.signal("go")
+        call.signal(call.get().wait.signals[0])
+        assert visit.result(WAIT_S) == {"name": "Ann", "mobile": "555"}
+        assert call.result(WAIT_S) == {"mobile": "555"}
