@@ -109,7 +109,7 @@ def test_a_user_talks_approves_and_reads_back(chats: Chats) -> None:
     events, image = follow(user), PNG + os.urandom(2 << 20)
     attachment = {"data": base64.b64encode(image).decode(), "media_type": "image/png", "filename": "cat.png"}
     first = post(user, "chat", "look", id="m1", attachments=[attachment])
-    assert post(user, "chat", "look", id="m1") == first | {"is_duplicate": True}
+    assert post(user, "chat", "look", id="m1", attachments=[attachment]) == first | {"is_duplicate": True}
     url = until(events, "user")["attachments"][0]["url"]
     assert until(events, "assistant")["text"] == "1: look"
     assert user.request("GET", url, "w2").content == image
