@@ -14,7 +14,7 @@ from tests.integration.tools.deploy.hosts import BOOT_S, DEPLOY, INSTALL_S, SYST
 from tests.integration.tools.deploy.load import running_load
 from tests.integration.tools.deploy.sandbox import check_sandbox, serve_public_page, tls_gateway
 from tests.support.samples import block
-from tests.support.servers.kubernetes_api import API_SERVER
+from tests.support.servers.kubernetes_api import API_SERVER, KubernetesApi
 from tests.support.servers.programs import KUBECTL, require_program
 from tools.benchmarks.raft.etcd import ETCD
 from tools.dev.conda_package import CondaPackage
@@ -70,8 +70,22 @@ def test_a_new_release_gets_tls_and_an_old_one_keeps_its_scheme(options: list[st
 
 
 @pytest.mark.full
-def test_an_upgrade_of_a_release_that_never_chose_is_refused() -> None:
-    assert "--set gateway.tls=false" in helm("template", "--set=image=agent:1", "--is-upgrade").stderr
+def test_an_upgrade_keeps_the_scheme_or_asks_for_it(kubernetes_api: KubernetesApi) -> None:
+    """Each upgrade here starts from the chart's own values, in which gateway.tls is unset."""
+    config = "/api/v1/namespaces/default/configmaps/fleet-config"
+    values = ["--reset-values", "--set=image=agent:1", "--set=sandbox.allowed=false"]
+    upgrade = ["upgrade", "--install", f"--kubeconfig={kubernetes_api.kubeconfig}", *values]
+
+    def scheme_after(*options: str) -> str:
+        done = helm(*upgrade, *options, "fleet")
+        assert done.returncode == 0, done.stderr
+        service = kubernetes_api.request("GET", "/api/v1/namespaces/default/services/fleet-gateway")
+        return str(service["spec"]["ports"][0]["appProtocol"])
+
+    assert [scheme_after(), scheme_after()] == ["https", "https"]
+    assert [scheme_after("--set=gateway.tls=false"), scheme_after()] == ["http", "http"]
+    kubernetes_api.request("PATCH", config, {"data": {"gateway-tls": None}})  # As in a release of 0.2.0.
+    assert "--set gateway.tls=false" in helm(*upgrade, "fleet").stderr
 
 
 @pytest.fixture(scope="module")
