@@ -2422,6 +2422,8 @@ class TaskSignal(Record, proto="task.TaskSignal"):
     is refused instead of being kept for a later wait."""
     asked_unix_ms: int = 0
     """Set by the cluster, with `answers`: the question's `asked_unix_ms`. No other wait takes the signal."""
+    unset_fields: str = ""
+    """The unset fields of `value`, as JSON. See TaskInfo."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

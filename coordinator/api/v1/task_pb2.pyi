@@ -633,6 +633,7 @@ class TaskSignal(_message.Message):
     SENDER_FIELD_NUMBER: _builtins.int
     ANSWERS_FIELD_NUMBER: _builtins.int
     ASKED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    UNSET_FIELDS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """24 hexadecimal digits. A task takes one signal with each id."""
     name: _builtins.str
@@ -651,6 +652,8 @@ class TaskSignal(_message.Message):
     """
     asked_unix_ms: _builtins.int
     """Set by the cluster, with `answers`: the question's `asked_unix_ms`. No other wait takes the signal."""
+    unset_fields: _builtins.str
+    """The unset fields of `value`, as JSON. See TaskInfo."""
     def __init__(
         self,
         *,
@@ -661,10 +664,11 @@ class TaskSignal(_message.Message):
         sender: _builtins.str = ...,
         answers: _builtins.str = ...,
         asked_unix_ms: _builtins.int = ...,
+        unset_fields: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "asked_unix_ms", b"asked_unix_ms", "id", b"id", "name", b"name", "sender", b"sender", "sent_unix_ms", b"sent_unix_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "asked_unix_ms", b"asked_unix_ms", "id", b"id", "name", b"name", "sender", b"sender", "sent_unix_ms", b"sent_unix_ms", "unset_fields", b"unset_fields", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

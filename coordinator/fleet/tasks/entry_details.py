@@ -38,6 +38,8 @@ class WakeCause(msgspec.Struct, frozen=True, omit_defaults=True):
     """The signal's name, or the task's id."""
     signal_id: str | None = None
     sender: str = ""
+    unset_fields: str = ""
+    """Those of the signal's value."""
 
 
 class RecordedRequest(msgspec.Struct, frozen=True):

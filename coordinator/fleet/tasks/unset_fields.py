@@ -7,6 +7,7 @@ The unset ones are listed beside it by their keys, in the form of pydantic's `ex
     arguments       their key `UNSET_FIELDS`
     a step's result its shape; see worker_agent/runtime/values/shapes.py
     a task's result the task's record
+    a signal        a field of the signal
     a state value   its row; see coordinator/common/model/unset_lists.py
 
 A reader without a type gets a `ModelDict`, so the list also survives code that only passes a value on.

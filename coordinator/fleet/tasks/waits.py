@@ -13,9 +13,12 @@ from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, Too
 from coordinator.common.model.keys import check_key
 from coordinator.common.model.options import DAY_S
 from coordinator.fleet.tasks.payloads import to_json
+from coordinator.fleet.tasks.unset_fields import find_unset
 
 WAIT_S_MAX = 366 * DAY_S
 SIGNAL_BYTES_MAX = 64 << 10
+UNSET_BYTES_MAX = 2 * SIGNAL_BYTES_MAX
+"""The limit for the list of a value's unset fields. It repeats their keys, and adds the indexes in lists."""
 SIGNALS_MAX = 100
 SIGNALS_BYTES_MAX = 256 << 10
 """The maximum total size of the values of a task's pending signals, which are stored in the task's row."""
@@ -90,6 +93,9 @@ def new_signal(name: str, value: object, idempotency_key: str = "") -> TaskSigna
     key = check_key(secrets.token_hex(12) if idempotency_key == "" else idempotency_key, "idempotency key")
     signal = TaskSignal(id=hashlib.blake2b(b"%s %s" % (name.encode(), key), digest_size=12).hexdigest(), name=name)
     signal.value = text
+    unset = find_unset(value)
+    if unset:
+        signal.unset_fields = to_json(unset)
     _check_size(signal)
     return signal
 
@@ -123,6 +129,7 @@ def check_signal(signal: TaskSignal) -> None:
     check_signal_form(signal)
     try:
         to_json(json.loads(signal.value))
+        json.loads(signal.unset_fields or "{}")
     except (ValueError, RecursionError) as error:
         raise InvalidRequest(f"the value of signal {signal.name!r} is not valid JSON: {error}") from None
 
@@ -131,6 +138,8 @@ def check_signal_form(signal: TaskSignal) -> None:
     """Like `check_signal`, but without parsing the value."""
     check_signal_name(signal.name)
     _check_size(signal)
+    if "\n" in signal.unset_fields:
+        raise InvalidRequest(f"the unset fields of signal {signal.name!r} have a line break; send compact JSON")
     if not re.fullmatch("[0-9a-f]{24}", signal.id):
         raise InvalidRequest(f"invalid signal id {signal.id[:100]!r}; use 24 hexadecimal digits")
 
@@ -142,7 +151,7 @@ def check_room(task_id: str, pending: Sequence[TaskSignal], signal: TaskSignal, 
     signal of a name that the task is waiting for, so that a buffer full of other signals cannot block it.
     """
     pending = [each for each in pending if (each.sender == USER) == (signal.sender == USER)]
-    size_bytes = sum(len(each.value.encode()) for each in (*pending, signal))
+    size_bytes = sum(len(each.value.encode()) + len(each.unset_fields.encode()) for each in (*pending, signal))
     is_first = not any(each.name == signal.name and is_awaited(wait, each) for each in pending)
     factor = 2 if is_first and is_awaited(wait, signal) else 1
     if len(pending) >= factor * SIGNALS_MAX or size_bytes > factor * SIGNALS_BYTES_MAX:
@@ -153,6 +162,11 @@ def check_room(task_id: str, pending: Sequence[TaskSignal], signal: TaskSignal, 
 
 
 def _check_size(signal: TaskSignal) -> None:
+    if len(signal.unset_fields.encode()) > UNSET_BYTES_MAX:
+        raise PayloadTooLarge(
+            f"the unset fields of signal {signal.name!r} take over {UNSET_BYTES_MAX} bytes; "
+            "store its value in the user's state and send its key"
+        )
     if (size := len(signal.value.encode())) > SIGNAL_BYTES_MAX:
         raise PayloadTooLarge(
             f"the value of signal {signal.name!r} has {size} bytes, over the limit of {SIGNAL_BYTES_MAX}; "

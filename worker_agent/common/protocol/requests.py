@@ -393,6 +393,7 @@ class Signal:
     sender: str = ""
     answers: str = ""
     asked_unix_ms: int = 0
+    unset_fields: str = ""
 
 
 @dataclass(frozen=True)

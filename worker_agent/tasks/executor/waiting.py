@@ -171,6 +171,7 @@ class Waiter:
                 sent_unix_ms=each.sent_unix_ms,
                 sender=each.sender,
                 asked_unix_ms=each.asked_unix_ms,
+                unset_fields=each.unset_fields,
             )
             self._signals.setdefault(each.id, signal)
         if notice.must_yield:

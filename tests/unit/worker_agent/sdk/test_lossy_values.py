@@ -33,6 +33,7 @@ from coordinator.fleet.tasks.arguments import arguments_to_json
 from coordinator.fleet.tasks.losses import refuses_losses
 from coordinator.fleet.tasks.unset_fields import find_unset, load_with_unset, with_unset
 from coordinator.fleet.tasks.unset_spacing import without_spacing
+from coordinator.fleet.tasks.waits import check_signal, new_signal
 from tests.unit.worker_agent.sdk.test_replay import crash_once, from_before_upgrade, retried, run, serve
 from tests.unit.worker_agent.sdk.test_step_values import returning
 from worker_agent import App, Context, Step
@@ -402,6 +403,39 @@ async def test_plain_json_that_is_passed_on_keeps_its_unset_fields(
         else:
             result = await tester.run("all" if way == "pipeline" else "parent", user="ann")
     assert result == [{"name": None, "address": {"city": "Oslo"}}] * 2
+
+
+@pytest.mark.parametrize("is_from_task", [False, True])
+async def test_a_signal_keeps_its_unset_fields(is_from_task: bool) -> None:
+    """This holds for its replay too."""
+    app = App()
+
+    @app.task
+    async def edit(ctx: Context) -> Any:
+        address = await ctx.wait_for("address", type=Address)
+        await ctx.sleep(86_400)
+        return given([address])
+
+    @app.task
+    async def send(ctx: Context, task_id: str) -> None:
+        await ctx.signal(task_id, "address", Address(city=None))
+
+    async with AppTester(app) as tester:
+        task_id = await tester.start(edit, user="ann")
+        if is_from_task:
+            await tester.run(send, {"task_id": task_id}, user="ann")
+        else:
+            await tester.signal(task_id, "address", Address(city=None))
+        await tester.advance(90_000)
+        assert await tester.result(task_id) == [{"city": None}]
+
+
+@pytest.mark.parametrize("unset", ["{", "{\n}", '"' + "x" * 200_000 + '"'], ids=["invalid", "line break", "large"])
+def test_a_signal_with_an_unusable_list_is_refused(unset: str) -> None:
+    signal = new_signal("address", {})
+    signal.unset_fields = unset
+    with pytest.raises(InvalidRequest, match="signal 'address'"):
+        check_signal(signal)
 
 
 def test_assigning_to_plain_json_sets_a_field() -> None:

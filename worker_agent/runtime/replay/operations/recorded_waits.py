@@ -9,13 +9,16 @@ The invariant: only a recorded end consumes a signal, so a wait that is cancelle
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.unset_lists import join_unset
 from coordinator.fleet.tasks.entry_details import WakeCause
+from coordinator.fleet.tasks.unset_fields import load_with_unset
 from worker_agent.common.protocol.requests import ForgetReads, JournalEntry, Now, Signal
 from worker_agent.runtime.replay.commits import Commits
 from worker_agent.runtime.replay.entries.identity import digest
@@ -39,6 +42,13 @@ class WaitEnd(NamedTuple):
     sender: str
     until_ms: int = 0
     """When the wait would have timed out."""
+    unset_fields: str = ""
+
+    def load(self, decode: Callable[[str], Any] = json.loads) -> Any:
+        """Return the value, with its unset fields. Raises what `decode` does."""
+        if not self.unset_fields:
+            return decode(self.value)
+        return load_with_unset(join_unset(self.value, self.unset_fields), decode)
 
 
 class Approvals(Protocol):
@@ -172,7 +182,9 @@ class RecordedWaits:
             end.finished_ms = pending.ended_ms
             end.value = "null"
             if isinstance(cause, Signal):
-                end.woken_by = WakeCause(cause.name, signal_id=cause.id, sender=cause.sender)
+                end.woken_by = WakeCause(
+                    cause.name, signal_id=cause.id, sender=cause.sender, unset_fields=cause.unset_fields
+                )
                 end.value = cause.value
                 self._questions.note_answer(question, cause)
             elif cause:
@@ -199,4 +211,5 @@ def _decode_start(record: CallRecord, text: str) -> _Period:
 def _decode_end(record: CallRecord, text: str) -> WaitEnd | None:
     if record.woken_by is None:
         return None
-    return WaitEnd(name=record.woken_by.name, value=text, sender=record.woken_by.sender)
+    cause = record.woken_by
+    return WaitEnd(name=cause.name, value=text, sender=cause.sender, unset_fields=cause.unset_fields)

@@ -11,6 +11,7 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task, TaskSignal
 from coordinator.common.model.errors import Forbidden, InvalidRequest, RefusalReason, Refused, TaskFinished
 from coordinator.common.model.keys import SYSTEM_USER
+from coordinator.common.model.unset_lists import LISTS_VERSION_MIN
 from coordinator.fleet.tasks import differences, model
 from coordinator.fleet.tasks.waits import check_room, is_awaited
 from worker_agent.tasks.dispatcher.obstacles import ended_attempts
@@ -104,6 +105,8 @@ class Control:
         if digest and self._context.cluster_version() >= model.KEPT_KEYS_VERSION:
             repeats.keep_signal(row, signal, digest)
         stored = _add_signal(task, signal, self._clock.wall_ms())
+        if self._context.cluster_version() >= LISTS_VERSION_MIN:
+            stored.unset_fields = signal.unset_fields
         if question:
             # Its wait may have ended without the owner's knowledge, and the next wait must not take this answer.
             stored.asked_unix_ms = question.asked_unix_ms
