@@ -7,6 +7,7 @@ import httpx
 import pytest
 
 from tests.integration.worker_agent.sdk.integrations.test_guides import approve, echo, file_of, load, say, texts
+from worker_agent import InvalidRequest
 from worker_agent.testing import AppTester, StandInModel, ToolCall
 
 pytestmark = pytest.mark.full
@@ -126,7 +127,8 @@ async def test_without_a_yes_the_seat_is_released(reaction: str) -> None:
             case "no":
                 await tester.signal(turn, office.signal, False)
             case "reason":
-                await tester.signal(turn, office.signal, "no, wrong seat")
+                with pytest.raises(InvalidRequest, match="send true or false"):
+                    await tester.signal(turn, office.signal, "no, wrong seat")
             case "message":
                 await say(tester, "assistant", "no, wrong seat")
             case "stop":
