@@ -69,4 +69,4 @@ app.pipeline("relocate", locate, move)
 
 @app.task
 async def approve(ctx: Context) -> list[object]:
-    return [await ctx.wait_for("approval", senders="user", prompt="Go on?") for _ in range(2)]
+    return [await ctx.wait_for("approval", senders="user", prompt="Go on?", type=object) for _ in range(2)]

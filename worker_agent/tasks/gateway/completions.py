@@ -330,7 +330,7 @@ async def _start_turn(
     thread = None if definition.traits.ignores_thread_header else request.headers.get("X-Thread-Id")
     make = partial(make_turn, chat, definition, has_thread=thread is not None)
     turn = await asyncio.to_thread(make) if is_large else make()
-    key = turn_key(request.headers, turn.digest, is_compared=tasks.keeps_keys)
+    key = turn_key(request.headers, turn.digest)
     submission = task_pb2.TaskSubmission(
         name=chat.model, user=user, is_interactive=True, trace_context=trace_context(request)
     )

@@ -128,7 +128,7 @@ def _common_paths() -> Json:
 
 def _chat_paths() -> Json:
     name = _in_path("name")
-    key = _header("Idempotency-Key", "Repeats are one turn. Another conversation with the same key is refused.")
+    key = _header("Idempotency-Key", "Repeated requests with the same key and body are one turn.")
     thread = _header("X-Thread-Id", "Post only the last message, to this thread of the user.")
     chunks = {"type": "object", "description": "An event whose data is a chat.completion.chunk, an error or [DONE]."}
     reply = _response(replies.ChatCompletion)

@@ -97,14 +97,10 @@ class TaskRoutes:
             web.get("/v1/tasks/{id}/events", self._events, allow_head=False),
         ]
 
-    @property
-    def keeps_keys(self) -> bool:
-        """Whether all owners keep an idempotency key for its whole time, and compare its arguments."""
-        return self._cluster_version() >= KEPT_KEYS_VERSION
-
     def has_proxy_key(self, request: web.Request) -> bool:
         """Return the value of `TaskSubmission.has_proxy_key` for a task that takes a request's Idempotency-Key."""
-        return bool(_PROXY_KEY.fullmatch(request.headers.get("Idempotency-Key", ""))) and self.keeps_keys
+        is_from_proxy = bool(_PROXY_KEY.fullmatch(request.headers.get("Idempotency-Key", "")))
+        return is_from_proxy and self._cluster_version() >= KEPT_KEYS_VERSION
 
     def release_waiters(self) -> None:
         """End all waits and streams early, for shutdown. Their callers continue on another instance."""

@@ -1,6 +1,7 @@
 """Handlers that put their input everywhere that the dashboard shows."""
 
 import asyncio
+from typing import Any
 
 from worker_agent import App, Context
 
@@ -71,7 +72,7 @@ async def delegate(ctx: Context, text: str) -> None:
 async def talk(ctx: Context, message: str) -> str:
     assert ctx.thread
     files = [await ctx.thread.download(each) for each in await ctx.thread.attachments()]
-    return f"{message} {files} {await ctx.wait_for('go', senders='user', prompt=f'Say {message}?')}"
+    return f"{message} {files} {await ctx.wait_for('go', senders='user', prompt=f'Say {message}?', type=Any)}"
 
 
 @app.task

@@ -20,13 +20,8 @@ def has_own_key(headers: Mapping[str, str]) -> bool:
     return bool(key) and not key.startswith(PROXY_KEY_PREFIX)
 
 
-def turn_key(headers: Mapping[str, str], digest: str, *, is_compared: bool) -> str:
-    """Return the idempotency key of a request's task, or "". Raises InvalidParameter for a retry without a key.
-
-    Args:
-        digest: That of the whole request.
-        is_compared: The owner refuses a client's key that it has seen with other arguments.
-    """
+def turn_key(headers: Mapping[str, str], digest: str) -> str:
+    """Return the idempotency key of a request's task, or "". Raises InvalidParameter for a retry without a key."""
     if headers.get("X-Stainless-Retry-Count", "0") != "0" and not has_own_key(headers):
         raise InvalidParameter(
             "this is an automatic retry, and the first request may have started a turn; look for it with GET /v1/tasks "
@@ -34,9 +29,4 @@ def turn_key(headers: Mapping[str, str], digest: str, *, is_compared: bool) -> s
             code="ambiguous_retry",
         )
     key = headers.get("Idempotency-Key", "")
-    if not key:
-        return ""
-    hashed = hashlib.sha256(key.encode(errors="replace")).hexdigest()
-    if is_compared and has_own_key(headers):
-        return f"chat/{hashed}"
-    return f"chat/{digest}/{hashed}"  # Nothing else keeps another request from getting this one's reply.
+    return key and f"chat/{digest}/{hashlib.sha256(key.encode(errors='replace')).hexdigest()}"

@@ -84,18 +84,16 @@ def test_a_messages_id_belongs_to_its_text_and_files(client: ClusterClient) -> N
 
 @pytest.mark.parametrize("headers", [{}, {"X-Thread-Id": "trip"}])
 def test_chat_completions(cluster: LocalCluster, client: ClusterClient, headers: dict[str, str]) -> None:
-    """A repeat may ask for a stream, which is no argument."""
+    """The body is part of the key, so another message never gets the first one's reply."""
     user = unique_name("ann")
     url = f"http://{gateway_address(cluster, 'w1')}/v1"
     token = client.tokens.create(user, user=user)
     with openai.OpenAI(base_url=url, api_key=token, default_headers=headers | {"Idempotency-Key": "k"}) as chat:
 
-        def ask(text: str, **options: Any) -> Any:
-            return chat.chat.completions.create(model="chat", messages=[{"role": "user", "content": text}], **options)
+        def ask(text: str) -> Any:
+            return chat.chat.completions.create(model="chat", messages=[{"role": "user", "content": text}])
 
-        assert {ask("hi").id} == {chunk.id for chunk in ask("hi", stream=True)}
-        with pytest.raises(openai.BadRequestError, match="other arguments"):
-            ask("bye")
+        assert ask("hi").id == ask("hi").id != ask("bye").id
 
 
 def test_a_key_outlasts_a_full_shard_and_a_restart(cluster: LocalCluster, client: ClusterClient) -> None:
