@@ -92,7 +92,10 @@ STOPPED_CLOCKS = Plan(seconds=8.0, fault_every_s=2.0, kinds=("stop_clock",), thi
 def test_a_machine_whose_clock_stood_still_answers_no_read_with_old_data() -> None:
     """Under its leases alone it would, because they have not run out on its clock."""
     seeds = range(4)
-    assert all(run_seed(seed, STOPPED_CLOCKS).checks.counts["clock resumed"] for seed in seeds)
+    for plan in (STOPPED_CLOCKS, replace(STOPPED_CLOCKS, think_s=0.5)):
+        counts = sum((run_seed(seed, plan).checks.counts for seed in seeds), Counter[str]())
+        assert counts["clock resumed"]
+    assert counts["idle barriers"], "the reads of idle shards take another path"
 
     def run_unconfirmed() -> None:
         for seed in seeds:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -29,6 +29,7 @@ from worker_agent.cluster.replication.interface import (
     PeerLost,
     PeerMessage,
     PrepareEpoch,
+    ReplicaAction,
     ReplicaEvent,
     ReplicaRole,
     ReplicaStep,
@@ -130,10 +131,9 @@ class Hosted:
         """Let the machine do whatever is due."""
         self._take(self.machine.on_advance(self.worker.clock()))
 
-    def _take(self, step: ReplicaStep) -> None:
+    def _perform(self, actions: Sequence[ReplicaAction]) -> None:
         world = self.worker.world
-        world.checks.stepped(self)
-        for action in step.actions:
+        for action in actions:
             match action:
                 case SendToPeer():
                     self.worker.send(action)
@@ -147,6 +147,11 @@ class Hosted:
                 case _:
                     self.queue.append(action)
         self._work()
+
+    def _take(self, step: ReplicaStep) -> None:
+        world = self.worker.world
+        world.checks.stepped(self)
+        self._perform(step.actions)
         if self.worker.idle.update(self.worker.clock(), self.shard_id, self.machine):
             self._wake_s = float("inf")
         elif step.next_wake is not None:
@@ -201,7 +206,14 @@ class Hosted:
     def _barrier(self, settled: Callable[[Settle], None]) -> None:
         self._next_token += 1
         self._tokens[self._next_token] = settled
-        self.feed(Barrier(self._next_token))
+        worker, barrier = self.worker, Barrier(self._next_token)
+        if not worker.idle.add_to_confirm(self.shard_id):
+            self.feed(barrier)
+            return
+        worker.world.checks.counts["idle barriers"] += 1
+        self.machine.take(worker.clock(), barrier)
+        self._perform(self.machine.take_actions())
+        worker.world.after(0.000_1, lambda: worker.enqueue(lambda _: worker.idle.confirm(worker.clock())))
 
     def _sure(self, then: Callable[[], None], answer: Answer) -> None:
         """Call `then` once the applied state is known to be current, as the State API does."""

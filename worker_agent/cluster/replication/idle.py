@@ -5,13 +5,16 @@ sends no heartbeats. Instead, each RenewLeases message names its epoch and last 
 only if a heartbeat with those values would have changed nothing else, so the safety argument in replica.py is
 unchanged.
 
+A granted renewal also confirms the reads that began before it was sent. So the reads of idle shards ask for an early
+one, and share it across those shards.
+
 A refused or unanswered renewal wakes the primary, which resumes its own heartbeats and lag detection.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from coordinator.api.v1.replication_pb2 import LeasesRenewed, RenewLeases, ShardMessage
 from coordinator.common.model import Monotonic
@@ -37,6 +40,8 @@ class IdleShards:
         self._advance = advance
         self._send = send
         self._idle: dict[int, Primary] = {}
+        self._to_confirm: dict[int, None] = {}
+        """The shards that the next `confirm` renews, in order of arrival."""
         self._heard_at_us: dict[str, int] = {}
         """The time of each peer's latest response, on its own clock."""
 
@@ -54,9 +59,29 @@ class IdleShards:
 
     def renew(self, now: Monotonic) -> None:
         """Request the leases of all idle primaries. Call every `ReplicaSettings.tick_s`."""
+        self._renew(now, list(self._idle))
+
+    def add_to_confirm(self, shard_id: int) -> bool:
+        """Leave a shard's new barrier to the next `confirm`. Returns False if it is not idle, and must be advanced."""
+        if shard_id not in self._idle:
+            return False
+        self._to_confirm[shard_id] = None
+        return True
+
+    def confirm(self, now: Monotonic) -> None:
+        """Renew the leases of the idle primaries that have new barriers."""
+        if self._to_confirm:
+            wanted = list(self._to_confirm)
+            self._to_confirm.clear()
+            self._renew(now, wanted)
+
+    def _renew(self, now: Monotonic, wanted: Iterable[int]) -> None:
         now_us = to_us(now)
         by_peer: defaultdict[str, list[tuple[int, int, int]]] = defaultdict(list)
-        for shard_id, primary in list(self._idle.items()):
+        for shard_id in wanted:
+            primary = self._idle.get(shard_id)
+            if primary is None:
+                continue  # It has been advanced since, and sends its own heartbeats.
             if self._find(shard_id) is None:
                 del self._idle[shard_id]
             elif not primary.begin_renewal(now, now_us):
@@ -111,8 +136,9 @@ class IdleShards:
         for shard_id, epoch in zip(response.shard_ids, response.epochs, strict=False):
             if (replica := self._find(shard_id)) is not None and (secondary := replica.secondary(node_id, epoch)):
                 secondary.record_lease(now, sent_at_us, answered_at_us, lease_s)
-                if shard_id not in self._idle:
-                    self._advance(shard_id)  # A read may be waiting for the lease.
+                primary = self._idle.get(shard_id)
+                if primary is None or primary.has_answered_barriers:
+                    self._advance(shard_id)  # A read may be waiting for this answer.
         for shard_id in response.refused_shard_ids:
             if (replica := self._find(shard_id)) is not None and (
                 secondary := replica.secondary(node_id, replica.epoch)

@@ -136,6 +136,11 @@ class Primary:
         return not (self._barriers or self.view.handoff_to) and self.streams.is_idle
 
     @property
+    def has_answered_barriers(self) -> bool:
+        """Whether barriers are waiting, and no required secondary owes a response."""
+        return bool(self._barriers) and all(each.waits_since is None for each in self.streams.required)
+
+    @property
     def awaits_acks(self) -> bool:
         """Whether the whole log is durable here, and only an ack can advance the commit point."""
         is_written = self.state is PrimaryState.SERVING and self._disk.position.last == self._tail.last

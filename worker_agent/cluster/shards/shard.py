@@ -459,9 +459,16 @@ class LocalShard:
         if isinstance(event, interface.Submit):
             self._replica.take(self._context.clock.monotonic(), event)
             self._context.commits.defer_until_tick(self.advance)
+        elif self._context.idle.add_to_confirm(self.view.shard_id):
+            self._replica.take(self._context.clock.monotonic(), event)
+            self._perform(self._replica.take_actions())
+            self._context.commits.defer(self._confirm_idle_shards)
         else:
             self.take(event)  # The barriers of one event loop iteration share a message.
         return future
+
+    def _confirm_idle_shards(self) -> None:
+        self._context.idle.confirm(self._context.clock.monotonic())
 
     def stale_age_s(self) -> float | None:
         age_s = self._replica.age_s(self._context.clock.monotonic()) if self._replica is not None else math.inf
