@@ -13,8 +13,8 @@ from coordinator.api.v1.thread_pb2 import ExpectedAnswer
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent.common.answers import find_misfit, find_violation
 from worker_agent.runtime.values.ambiguity import forbid_unknown_fields
+from worker_agent.runtime.values.json_schemas import ArgumentSchemas
 from worker_agent.runtime.values.payloads import decoder, first_problem
-from worker_agent.sdk.handler import argument_schema
 
 
 class AnswerType(NamedTuple):
@@ -48,7 +48,8 @@ def answer_type(hint: Any) -> AnswerType:
 
 @lru_cache(1024)
 def _build(hint: Any) -> AnswerType:
-    schema = json.dumps(argument_schema(hint), ensure_ascii=False)
+    described = pydantic.TypeAdapter(hint).json_schema(schema_generator=ArgumentSchemas)
+    schema = json.dumps(described, ensure_ascii=False)
     takes_yes = not find_violation(schema, True)
     takes_no = not find_violation(schema, False)
     expects = ExpectedAnswer(schema=schema, refuses_yes=not takes_yes, refuses_no=not takes_no)

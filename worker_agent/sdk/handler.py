@@ -14,7 +14,6 @@ from typing import Any, Union, get_args, get_origin, get_type_hints
 
 import pydantic
 from pydantic.fields import FieldInfo
-from pydantic.json_schema import GenerateJsonSchema
 
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.apps.threads.model import CALLER_MESSAGES
@@ -27,71 +26,17 @@ from coordinator.fleet.tasks.unset_spacing import read_spacing
 from worker_agent.common.argument_cost import is_cheap
 from worker_agent.runtime.values.ambiguity import (
     check_round_trip,
-    derived_fields,
-    field_paths,
     find_ambiguity,
     forbid_unknown_fields,
     has_classes,
     nodes,
 )
+from worker_agent.runtime.values.json_schemas import ArgumentSchemas, ValueSchemas
 from worker_agent.runtime.values.payloads import decoder, encode, task_result_decoder
 from worker_agent.sdk.context import BlockingContext, Context
 
 PROBLEMS_MAX = 20
 _CONFIG = pydantic.ConfigDict(extra="forbid", val_json_bytes="base64", ser_json_bytes="base64")
-
-
-class _Schemas(GenerateJsonSchema):
-    def bytes_schema(self, schema: Any) -> dict[str, Any]:
-        return super().bytes_schema(schema) | {"format": "base64"}
-
-
-class _ArgumentSchemas(_Schemas):
-    """Lets the owner refuse a model's unknown fields, where the schema lists all the names that the model takes."""
-
-    def generate(self, schema: Any, mode: Any = "validation") -> dict[str, Any]:
-        self._converts_input = any(each["type"] in ("function-before", "function-wrap") for each in nodes(schema))
-        return super().generate(schema, mode)
-
-    def model_schema(self, schema: Any) -> dict[str, Any]:
-        result, model = super().model_schema(schema), schema["cls"]
-        hides_fields = len(result.get("properties", ())) < len(model.model_fields)
-        self._add_other_names(schema, result)
-        takes_more = hides_fields or self._converts_input or model.model_computed_fields or schema.get("custom_init")
-        if not (takes_more or model.model_config.get("extra") or schema.get("root_model")):
-            result.setdefault("additionalProperties", False)
-        if any(each.info.mode != "after" for each in model.__pydantic_decorators__.model_validators.values()):
-            result.pop("required", None)  # The validator may build the fields from others.
-        return result
-
-    def dataclass_schema(self, schema: Any) -> dict[str, Any]:
-        result = super().dataclass_schema(schema)
-        if self._converts_input or derived_fields(schema) or len(result.get("properties", ())) < len(schema["fields"]):
-            result.pop("additionalProperties", None)
-        return result
-
-    def tagged_union_schema(self, schema: Any) -> dict[str, Any]:
-        result = super().tagged_union_schema(schema)
-        if callable(schema["discriminator"]):  # It chooses among classes of which several may fit.
-            result["anyOf"] = result.pop("oneOf")
-        return result
-
-    def _add_other_names(self, schema: Any, result: dict[str, Any]) -> None:
-        """Pydantic lists only one name for each field."""
-        node, properties = schema["schema"], result.get("properties", {})
-        while node["type"].startswith("function-") and "schema" in node:
-            node = node["schema"]
-        for name, paths in field_paths(node).items() if node["type"] == "model-fields" else ():
-            paths += [[name]] if schema["config"].get("validate_by_name") else []
-            listed = next((path[0] for path in paths if path[0] in properties), name)
-            for key, *inner in (path for path in paths if path[0] not in properties):
-                properties[key] = {} if inner else properties.get(listed, {})
-                result["required"] = [each for each in result.get("required", ()) if each != listed]
-
-
-def argument_schema(hint: Any) -> dict[str, Any]:
-    """Return the JSON Schema of a value that is sent to a task. Raises PydanticUserError."""
-    return pydantic.TypeAdapter(hint).json_schema(schema_generator=_ArgumentSchemas)
 
 
 def _is_predictable(schema: Any) -> bool:
@@ -200,7 +145,7 @@ class Handler:
             fields[f"argument_{name}"] = (hint, field)
         try:
             model = pydantic.create_model(definition.name, __config__=_CONFIG, **fields)
-            schema = model.model_json_schema(schema_generator=_ArgumentSchemas)
+            schema = model.model_json_schema(schema_generator=ArgumentSchemas)
             if definition.chat and "messages" not in self.parameters:
                 model = _allow_caller_messages(model, schema)
             definition.arguments_schema = json.dumps(schema)
@@ -220,7 +165,9 @@ class Handler:
             self._returns_times = any(each["type"] in ("datetime", "time") for each in nodes(result.core_schema))
             keys = {each["keys_schema"]["type"] for each in nodes(result.core_schema) if "keys_schema" in each}
             self._restores_keys = bool(keys - {"str"}) and "any" not in keys
-            definition.result_schema = json.dumps(result.json_schema(mode="serialization", schema_generator=_Schemas))
+            definition.result_schema = json.dumps(
+                result.json_schema(mode="serialization", schema_generator=ValueSchemas)
+            )
         if definition.chat and not {"message", "messages"} & set(self.parameters):
             raise TypeError(f"chat task {definition.name!r} needs a parameter `message: str` or `messages: list[dict]`")
         definition.description = inspect.getdoc(function) or ""
