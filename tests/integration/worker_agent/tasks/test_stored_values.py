@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from coordinator.cli.deploy.command import EXIT_WOULD_REFUSE
+from coordinator.common.config.sections.blobs import BlobSettings
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until
@@ -59,7 +62,7 @@ async def call() -> dict:
 
 
 def test_unset_fields_are_data(tmp_path: Path) -> None:
-    """They survive the client and an export, as a value or a list of any size. Other readers get plain JSON."""
+    """They survive the client, an export and a backup, at any size. Other readers get plain JSON."""
     (tmp_path / "people.py").write_text(APP)
     with app_cluster(tmp_path, "people:app", workers=1, stop_grace_s=0.1) as cluster:
         client = cluster.client()
@@ -76,8 +79,30 @@ def test_unset_fields_are_data(tmp_path: Path) -> None:
             clusterctl(cluster, f"users import {user}-copy {tmp_path / user}")
             assert client.tasks.submit("given", user=f"{user}-copy").result(WAIT_S) == ["name"]
 
+            clusterctl(cluster, f"backup create {tmp_path / user}.backup")
             client.state.put(user, "profiles", entry.value)
             assert client.tasks.submit("given", user=user).result(WAIT_S) == ["name", "phone"]
+            clusterctl(cluster, f"users restore {user} {tmp_path / user}.backup --replace")
+            assert client.tasks.submit("given", user=user).result(WAIT_S) == ["name"]
+
+
+def test_a_large_list_lasts_as_long_as_its_value(tmp_path: Path) -> None:
+    """The copy has no task that would hold its blob too."""
+    (tmp_path / "people.py").write_text(APP)
+    change = partial(replace, blobs=BlobSettings(grace_s=2))
+    with app_cluster(tmp_path, "people:app", workers=1, change=change, stop_grace_s=0.1) as cluster:
+        client = cluster.client()
+        client.tasks.submit("create", {"count": 3_000, "size": 1}, user="ann").result(WAIT_S)
+        client.users.export("ann", tmp_path / "export")
+        client.users.import_("copy", tmp_path / "export")
+        used_bytes = client.blobs.usage("copy").used_bytes
+        for _ in range(2):  # Each is a whole round of collection.
+            client.blobs.put("copy", "canary", b"canary")
+            client.blobs.delete("copy", "canary")
+            wait_until(lambda: client.blobs.usage("copy").used_bytes <= used_bytes, "the canary is collected")
+        assert client.tasks.submit("given", user="copy").result(WAIT_S) == ["name"]
+        client.state.delete("copy", "profiles")
+        wait_until(lambda: not client.blobs.usage("copy").used_bytes, "the list is collected")
 
 
 def test_a_rehearsal_names_a_renamed_field_and_an_alias_keeps_its_value(

@@ -2,7 +2,7 @@
 
 import sys
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Any, TypedDict
 
 import pytest
@@ -197,3 +197,19 @@ async def test_an_objects_added_field_survives_a_rollback(base: str, monkeypatch
         await site.finish("2")
         expected = [newer(name="Cid"), Box(newer(name="Bob", phone="2")), newer(name="Ann", phone="1")]
         assert site.seen["contacts"] == expected
+
+
+@dataclass
+class Counter:
+    count: int = field(init=False, default=0)
+
+
+async def test_a_dataclass_keeps_a_field_that_its_constructor_does_not_take() -> None:
+    counter = Counter()
+    counter.count = 5
+    site = Site()
+    async with site.tester:
+        site.deploy(Holder, {"contacts": [counter]})
+        await site.start()
+        await site.finish()
+        assert site.seen["contacts"] == [counter]
