@@ -255,7 +255,7 @@ async def refund() -> None:
     await graph.ainvoke({"answer": ""})
 
 @app.task
-async def confirm(ctx: Context) -> str:
+async def confirm(ctx: Context) -> bool:
     return await ctx.wait_for("ok", senders="user", prompt="Go on?")
 """
 
@@ -303,11 +303,11 @@ def test_a_changed_question_is_forecast_and_an_operator_can_keep_its_answer(
         cluster.restart("w1")
         wait_for_instances(cluster)
         refund.signal(first, "yes")
-        confirm.signal("ok", "yes")
+        confirm.signal("ok", True)
         wait_until(lambda: refund.get().is_paused and confirm.get().is_paused, "both are paused")
         for task in refund, confirm:
             shown = " ".join(clusterctl(cluster, f"tasks show {task.id}").split())
             assert "it was 'Go on?', and is now 'Continue?'" in shown
             clusterctl(cluster, f"tasks keep-replies {task.id}")
-        assert confirm.result(WAIT_S) == "yes"
+        assert confirm.result(WAIT_S) is True
         wait_until(lambda: set(refund.get().wait.signals) - {first}, "the next node asks")
