@@ -63,6 +63,8 @@ class ChatMessages:
         self._replay = replay
         self._runtime = runtime
         self._resources = resources
+        self.file_texts: dict[str, str] = {}
+        """The text that a history has had in place of each attachment, by its reference. An image or a PDF has none."""
 
     async def of_history(self, history: ThreadHistory, *, pdf_as_text: bool) -> list[Json]:
         """Return a history as messages that every provider accepts."""
@@ -212,7 +214,9 @@ class ChatMessages:
         parts: list[Json] = [{"type": "text", "text": event.text}] if event.text.strip() else []
         for attachment in event.attachments:
             if has_content:
-                parts.append(await self.content_part(attachment, pdf_as_text=pdf_as_text))
+                part = await self.content_part(attachment, pdf_as_text=pdf_as_text)
+                self.file_texts[attachment.reference] = part.get("text", "")
+                parts.append(part)
             else:
                 parts.append(name_part(attachment))
         return parts

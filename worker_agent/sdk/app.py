@@ -542,11 +542,13 @@ class App:
     def _add_summary_task(self, turn: TaskDefinition, write: Summarizer | None) -> None:
         """Register the task that summarizes another's threads. It shares that one's pool, and so its instances."""
 
-        async def summarize(ctx: Context, thread: str, tokens_max: int, model: str | None = None) -> None:
+        async def summarize(
+            ctx: Context, thread: str, tokens_max: int, model: str | None = None, sent: dict[str, Any] | None = None
+        ) -> None:
             """Summarize the older turns of a long thread."""
             from worker_agent.sdk.summaries import summarize_thread  # An app without threads does not load them.
 
-            await summarize_thread(ctx, thread, tokens_max=tokens_max, turn_model=model, write=write)
+            await summarize_thread(ctx, thread, tokens_max=tokens_max, turn_model=model, sent=sent, write=write)
 
         definition = TaskDefinition(
             name=model.summary_task_name(turn.name),

@@ -19,6 +19,7 @@ from worker_agent.common.conversation.history import Turn, latest_turn, turns_of
 from worker_agent.common.model_errors import ModelRefusal
 from worker_agent.errors import PermanentError
 from worker_agent.runtime.history import ThreadHistory, ThreadReading, recorded_limits
+from worker_agent.runtime.llm.sent_history import SentHistory
 from worker_agent.runtime.metering.message_text import message_text
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.threads import summary_entry, write_entries
@@ -48,13 +49,15 @@ async def summarize_thread(
     *,
     tokens_max: int,
     turn_model: str | None,
+    sent: dict[str, Any] | None,
     write: Callable[[Context, str, list[dict[str, Any]]], Awaitable[str]] | None,
 ) -> None:
     """Summarize the oldest finished turns of a thread, if its history is longer than `tokens_max`.
 
     Args:
         turn_model: See `TurnModel.name`. None if the turn began before cluster version 3, and so has named none.
-        write: The author's replacement for the model call.
+        sent: The fields of the `SentHistory`. None for such a turn too, or if no call has had the conversation.
+        write: The author's replacement for the model call. It gets the messages as they are in the transcript.
     """
     thread = ctx.threads.get(thread_id)
     reading = ThreadReading(ctx._replay, thread_id, "history")
@@ -72,6 +75,9 @@ async def summarize_thread(
     # The next message is probably about the latest turn, unless half a history of reminders has followed it.
     if sum(each.tokens for each in finished[latest + 1 :]) <= tokens_max // 2:
         count = min(count, latest)
+    oldest = finished[:count]
+    if oldest and not write and turn_model is not None:
+        oldest = _as_sent(oldest, sent)
 
     # After one refused prompt, `tokens_max` can be very low. The summary of years must not shrink to match it.
     usual_tokens = (await recorded_limits(ctx._replay, ctx._resources)).summary_tokens
@@ -80,7 +86,7 @@ async def summarize_thread(
     # does not waste the earlier ones.
     last_summary = reading.snapshot.last_summary
     covered: set[int] = set()
-    for batch in _batches(finished[:count], usual_tokens):
+    for batch in _batches(oldest, usual_tokens):
         history = ThreadHistory(turns=batch, limits=HistoryLimits(usual_tokens, window_tokens=0))
         messages = await thread._messages.of_history(history, pdf_as_text=True)
         if write:
@@ -102,6 +108,18 @@ async def summarize_thread(
         if stored.summary.turn != ctx.task_id or stored.summary.covers != covers:
             return  # The owner has dropped it.
         last_summary = stored.summary.position
+
+
+def _as_sent(turns: Sequence[Turn], sent: dict[str, Any] | None) -> list[Turn]:
+    """Return what a model may read of some turns. Raises PermanentError if that is too little."""
+    if sent is None:
+        raise PermanentError(
+            "cannot summarize a long thread: its turn has masked or left out most of the user's messages, or has sent "
+            "them through a client that is not metered; mask in the task's `guard`, or give the task its own "
+            "`summarize`, or False"
+        )
+    history = SentHistory(**sent)
+    return [history.as_sent(turn) for turn in turns if history.covers(turn)]
 
 
 def _batches(turns: Sequence[Turn], tokens_max: int) -> Iterator[list[Turn]]:

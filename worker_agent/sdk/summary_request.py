@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import asdict
 from typing import Any
 
 from worker_agent.common.conversation.history import Turn
@@ -11,6 +12,7 @@ from worker_agent.runtime.llm.turn_model import TurnModel
 from worker_agent.runtime.metering.call import ModelRequest
 
 TOKENS_MIN = 500
+"""A history is not summarized to fit a smaller limit, whatever a provider has refused."""
 NAMES_MODEL_VERSION_MIN = 3
 """The first cluster version at which the summary task takes a model."""
 
@@ -37,6 +39,7 @@ class SummaryRequest:
         if self._model:
             self._model.on_call(call, turns)
             arguments["model"] = self._model.name
+            arguments["sent"] = asdict(self._model.best.sent) if self._model.best else None
         if arguments == self._sent:
             return None
         self._sent = arguments

@@ -57,7 +57,6 @@ CALLS_CHARS_MAX = 800_000
 """The same for all arguments of one message, which must fit one event."""
 QUESTION_CHARS_MAX = 4_000
 """A task's open questions are part of its row."""
-"""A history is not summarized to fit a smaller limit, whatever a provider has refused."""
 TOOL_FAILED = "The tool call has failed."
 """Shown in place of an exception's text, which may hold a secret."""
 HAS_INVISIBLE = "Careful: this request contains invisible characters."
@@ -580,9 +579,14 @@ class Thread:
         if not self._is_own:
             return
         if self._summary_request is None:
-            accounts = Accounts(self._meter.resources.settings.llm)
-            names_model = self._invocation.cluster_version >= NAMES_MODEL_VERSION_MIN
-            self._summary_request = SummaryRequest(TurnModel(accounts) if names_model else None)
+            turn_model = None
+            if self._invocation.cluster_version >= NAMES_MODEL_VERSION_MIN:
+                turn_model = TurnModel(
+                    Accounts(self._meter.resources.settings.llm),
+                    position=self._invocation.thread_position,
+                    file_texts=self._messages.file_texts,
+                )
+            self._summary_request = SummaryRequest(turn_model)
             self._meter.event_before_call = partial(self._summary_event, self._summary_request)
         self._summary_request.limit_to(tokens_max)
 

@@ -29,7 +29,7 @@ PAGE_EVENTS_DEFAULT, PAGE_EVENTS_MAX = 100, 1_000
 TITLE_CHARS = 80
 """Of a title that comes from a message."""
 TITLE_CHARS_MAX = 200
-SUMMARY_ARGUMENTS_CHARS_MAX = 1_000
+SUMMARY_ARGUMENTS_CHARS_MAX = 8_000
 
 View: TypeAlias = Literal["all", "visible", "history"]
 """Which events a read returns. See `ThreadRange.view` in thread.proto."""

@@ -8,6 +8,7 @@ Sizes are estimates, because every model has its own tokenizer. If one is too lo
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -22,6 +23,9 @@ SHARE_TOKENS_MIN = 50
 RECENT_TURNS = 4
 """How many of the latest turns are not summarized, as long as they fit half of the history's token limit."""
 _SHORTENED = "\n[{count:,} bytes are left out here, because the whole is too long.]\n"
+_SHORTENED_PATTERN = re.compile(r"\[(\d[\d,]{0,14}) bytes are left out here, because the whole is too long\.\]")
+_NOTES_MAX = 50
+"""A user can type such notes, and each costs its reader a search."""
 
 
 class HistoryLimits(NamedTuple):
@@ -61,8 +65,22 @@ def shorten(text: str, tokens_max: int) -> str:
     if len(data) // TOKEN_BYTES <= tokens_max:
         return text
     half = max(1, (tokens_max * TOKEN_BYTES - len(_SHORTENED)) // 2)
-    note = _SHORTENED.format(count=len(data) - 2 * half)
+    return without_middle(text, len(data) - 2 * half)
+
+
+def without_middle(text: str, size_bytes: int) -> str:
+    """Return a text with a note in place of so many bytes in its middle, or the whole if it has too few."""
+    data = text.encode(errors="replace")
+    half = (len(data) - size_bytes) // 2
+    if half < 1:
+        return text
+    note = _SHORTENED.format(count=size_bytes)
     return data[:half].decode(errors="ignore") + note + data[-half:].decode(errors="ignore")
+
+
+def left_out_sizes(text: str) -> list[int]:
+    """Return the numbers of bytes that the last notes of `shorten` in a text stand for."""
+    return [int(each.replace(",", "")) for each in _SHORTENED_PATTERN.findall(text)[-_NOTES_MAX:]]
 
 
 def fair_share(sizes: Sequence[int], total: int) -> int:

@@ -1,24 +1,21 @@
-"""Find the model of a turn: the one to which the turn has sent its conversation.
+"""Find the model of a turn: the one to which the turn has sent most of its conversation.
 
-Invariant: a call counts only if its prompt has earlier messages of the thread. A turn may also call other providers, as
-for an embedding or a check of the new message, and the summary must not give those the whole thread.
+A turn may also call other providers, as for an embedding or a check of the new message. The summary gives those
+nothing, and its own model only what that has had (sent_history.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
 from urllib.parse import urlsplit
 
 from coordinator.common.model.providers import AZURE
 from worker_agent.common.conversation.history import Turn
 from worker_agent.runtime.llm.accounts import Accounts, Api, ModelName
+from worker_agent.runtime.llm.sent_history import Comparison, Prompt, compare
 from worker_agent.runtime.metering.call import ModelRequest
-from worker_agent.runtime.metering.message_text import message_text
 
-COMPARED_MESSAGES = 20
-COMPARED_CHARS = 200
-"""How many of the latest messages are looked for in a prompt, and how much of each. A long one may be shortened."""
 _API_OF_PATH = {
     "/responses": Api.RESPONSES,
     "/chat/completions": Api.CHAT_COMPLETIONS,
@@ -33,24 +30,24 @@ called_model = ContextVar("called_model", default="")
 class TurnModel:
     """Follows a turn's model calls, and keeps the model that has been sent most of the conversation."""
 
-    def __init__(self, accounts: Accounts) -> None:
+    def __init__(self, accounts: Accounts, *, position: int, file_texts: Mapping[str, str]) -> None:
+        """`position` is that of the turn's message. See `compare` for `file_texts`."""
         self.name = ""
         """The model's name for `ctx.llm`. Empty if no call has had the conversation, or if `ctx.llm` cannot call it."""
+        self.best: Comparison | None = None
+        """What that model was sent. None if no call has had the conversation."""
         self._accounts = accounts
-        self._found_chars = 0
+        self._position = position
+        self._file_texts = file_texts
 
     def on_call(self, request: ModelRequest, turns: Sequence[Turn]) -> None:
         """Consider a call that is about to be sent. `turns` are the history that the turn has read."""
         if request.operation not in ("chat", "text_completion"):
             return
-        earlier = _latest_texts(turns)
-        prompt = "\n".join(map(message_text, request.messages))
-        found_chars = sum(len(text) for text in earlier if text in prompt)
-        # Any prompt may contain a "yes" by chance.
-        needed_chars = min(COMPARED_CHARS, sum(map(len, earlier)) / 2)
+        found = compare(Prompt(request.messages), turns, file_texts=self._file_texts, end=self._position)
         # Among equals the later one wins, which is the fallback that has answered.
-        if found_chars >= max(needed_chars, self._found_chars, 1):
-            self._found_chars = found_chars
+        if found and (not self.best or found.sent_chars >= self.best.sent_chars):
+            self.best = found
             self.name = called_model.get() or name_of(request, self._accounts)
 
 
@@ -75,8 +72,3 @@ def _is_sent_to(request: ModelRequest, model: ModelName, accounts: Accounts) -> 
     # The provider's client chooses the address, such as api.groq.com, so only the operator's choice of it counts.
     host = urlsplit(request.url).hostname or ""
     return model in accounts.named_models() and model.provider.name in host
-
-
-def _latest_texts(turns: Sequence[Turn]) -> set[str]:
-    texts = [event.text for turn in turns if not turn.is_own for event in turn.events if event.text]
-    return {text[:COMPARED_CHARS].strip() for text in texts[-COMPARED_MESSAGES:]}
