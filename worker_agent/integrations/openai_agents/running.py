@@ -22,7 +22,7 @@ from worker_agent.integrations.common.swaps import SwapCheck
 from worker_agent.integrations.common.transcript import ToolCallTracker
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
 from worker_agent.integrations.openai_agents.session import StateSession, results_of, with_files
-from worker_agent.integrations.openai_agents.tracing import is_upload_unasked
+from worker_agent.integrations.openai_agents.tracing import guard_uploads
 from worker_agent.runtime.llm.silence import reply_for_silence
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.adapter import Adapter, message_entry
@@ -102,6 +102,7 @@ class StreamedRun:
 
     async def _events(self, *, stream: bool | None, has_reader: bool) -> AsyncGenerator[agents.StreamEvent]:
         config = self._checked_config()
+        guard_uploads()
         current = RunnerCall(self._ctx, config=config, context=self._options.get("context"), has_reader=has_reader)
         items = to_jsonable_python(agents.ItemHelpers.input_to_new_input_list(self._input))
         prompt = digest(items)
@@ -167,8 +168,6 @@ class StreamedRun:
             raise PermanentError("a replay cannot restore a sandbox; use shell_tool(), or Runner.run in one ctx.step")
         if config.input_queue:
             raise PermanentError("a replay would lose the messages of an input_queue; post them to a thread instead")
-        if is_upload_unasked(self._agent, config):
-            return replace(config, tracing_disabled=True)
         return config
 
     async def _open(self, current: RunnerCall, items: list[Json], *, stream: bool | None) -> Any:

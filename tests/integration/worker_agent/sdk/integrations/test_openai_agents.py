@@ -16,6 +16,7 @@ import pytest
 from agents import Agent, GuardrailFunctionOutput, RunConfig, Runner, function_tool
 from agents.mcp import MCPServerStdio
 from agents.tracing import get_trace_provider
+from agents.tracing.processors import default_exporter, default_processor
 from openai import AsyncOpenAI
 from pydantic import BaseModel
 
@@ -26,7 +27,6 @@ from tests.support.servers.scripted_model import TOKENS, ScriptedModel, call, sc
 from tests.support.waiting import WAIT_S, eventually
 from worker_agent import BlockingContext, Context, PermanentError
 from worker_agent.integrations.openai_agents import StateSession, run, run_streamed
-from worker_agent.integrations.openai_agents import tracing as adapter_tracing
 
 
 @pytest.mark.parametrize("stream", [True, False])
@@ -237,25 +237,26 @@ async def test_a_replay_adds_nothing_to_the_trace(traces: Traces, job: str, stre
     assert plain["response"] == 3
 
 
-@pytest.mark.parametrize(("tracing", "is_uploaded"), [(None, False), ({"api_key": "key"}, True)])
-async def test_a_run_on_another_server_is_uploaded_only_on_request(
-    traces: Traces, job: str, tracing: Any, is_uploaded: bool, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("stream", [True, False])
+@pytest.mark.parametrize("tracing", [None, {}])
+async def test_a_trace_is_uploaded_only_on_request(
+    traces: Traces, job: str, tracing: Any, stream: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The recorder stands in for the SDK's own processor, which sends spans to OpenAI."""
-    monkeypatch.setattr(adapter_tracing, "default_processor", lambda: traces)
+    """That includes what follows a handoff or a tool. The app's own processor gets the spans in any case."""
+    uploaded: list[object] = []
+    monkeypatch.setattr(default_exporter(), "export", uploaded.extend)
+    monkeypatch.setattr(default_exporter(), "_export_with_deadline", lambda items, _: uploaded.extend(items))
+    agents.add_trace_processor(default_processor())
+    first = Agent(name="first", model=agent.model, handoffs=[agent.clone(name="second")])
+    message = script(job, [call("transfer_to_second")], [call("work", place=job)], "done")
 
     async def turn(ctx: Context) -> None:
-        await run(ctx, agent, script(job, "done"), run_config=RunConfig(tracing=tracing))
+        await run(ctx, first, message, stream=stream, run_config=RunConfig(tracing=tracing))
 
     await run_turn(turn)
-    assert bool(traces.spans) == is_uploaded
-
-
-@pytest.mark.parametrize("kind", [agents.OpenAIResponsesModel, agents.OpenAIChatCompletionsModel])
-async def test_a_run_at_openai_keeps_its_trace(traces: Traces, kind: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(adapter_tracing, "default_processor", lambda: traces)
-    async with AsyncOpenAI(base_url="https://api.openai.com/v1") as client:  # Nothing is sent.
-        assert not adapter_tracing.is_upload_unasked(Agent(name="a", model=kind("gpt-4o", client)), RunConfig())
+    default_processor().force_flush()
+    assert traces.spans["handoff"] == traces.spans["function"] == 1
+    assert bool(uploaded) == (tracing is not None)
 
 
 @pytest.mark.full
