@@ -1,18 +1,42 @@
-"""Tell an author about the asyncio tasks that a handler has left running when it returns.
+"""Tell an author about the asyncio tasks and threads that a handler has left running when it returns.
 
 Libraries leave tasks running on purpose, such as the reader of a connection pool. So a task is reported only if it runs
 a call of `ctx`, `asyncio.to_thread`, or a function of the app's code.
+A thread is reported only if it has called a model.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import threading
+import time
 from collections.abc import Iterable
 from typing import Any
 
+from coordinator.common.model.errors import InvalidRequest
 from worker_agent.runtime.app_code import AppCode, handler_package
 from worker_agent.runtime.unawaited import label_of
+
+THREAD_EXIT_S = 2.0
+"""How long a thread may take to end after the handler's return. One that has just delivered a result is still alive."""
+
+
+async def refuse_running_threads(threads: Iterable[threading.Thread]) -> None:
+    """Raise InvalidRequest unless some threads that have called a model end now.
+
+    One that goes on may serve other users too, whose calls it would charge to the task that has started it.
+    """
+    deadline_s = time.monotonic() + THREAD_EXIT_S
+    for thread in list(threads):
+        if thread.is_alive():
+            await asyncio.to_thread(thread.join, max(0, deadline_s - time.monotonic()))
+        if thread.is_alive():
+            raise InvalidRequest(
+                f"the handler returned while the thread {thread.name!r} was still running, whose model calls were "
+                "charged to this task, whomever they served; join it, or use a ThreadPoolExecutor, whose jobs are "
+                "charged to the tasks that submit them"
+            )
 
 
 def describe_leftovers(tasks: Iterable[asyncio.Task[Any]]) -> list[str]:

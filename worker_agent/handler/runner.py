@@ -26,7 +26,7 @@ from worker_agent.common.protocol.requests import Changes, Invocation, Runtime
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.errors import NonDeterministic, PermanentError, RetryAfter, Suspended, Throttled
 from worker_agent.handler.argument_trial import ArgumentDecoder
-from worker_agent.handler.leftovers import describe_leftovers
+from worker_agent.handler.leftovers import describe_leftovers, refuse_running_threads
 from worker_agent.handler.model_clients import preload
 from worker_agent.runtime.app_code import handler_package
 from worker_agent.runtime.attachments import ChatMessages
@@ -297,7 +297,9 @@ class Runner:
             try:
                 replay.unstarted.refuse_any(started_tasks)
                 if started_tasks:  # Only now. After a failure or a suspension, the next attempt starts them again.
-                    self._check_leftovers(started_tasks, replay)
+                    self._check_leftovers(started_tasks, replay, owner)
+                if owner.calling_threads and replay.is_strict:
+                    await refuse_running_threads(owner.calling_threads)
                 stores_unset = invocation.current_cluster_version >= LISTS_VERSION_MIN
                 text = handler.encode_result(result, stores_unset=stores_unset)
             except InvalidRequest as error:
@@ -310,9 +312,12 @@ class Runner:
             await replay.finish()
             return text, replay.changes
 
-    def _check_leftovers(self, started_tasks: set[asyncio.Task[Any]], replay: Replay) -> None:
-        """Refuse the handler's own unfinished asyncio tasks. One that a step has started may serve a shared client."""
-        own = describe_leftovers(replay.branches.tasks)
+    def _check_leftovers(self, started_tasks: set[asyncio.Task[Any]], replay: Replay, owner: ChargedAttempt) -> None:
+        """Refuse the handler's own unfinished asyncio tasks. One that a step has started may serve a shared client.
+
+        It must not have called a model, or this task may have paid for other users.
+        """
+        own = describe_leftovers([*replay.branches.tasks, *(owner.calling_tasks & started_tasks)])
         if own and replay.is_strict:
             raise InvalidRequest(own[0])
         for message in describe_leftovers(started_tasks):

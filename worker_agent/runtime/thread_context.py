@@ -13,7 +13,7 @@ from contextvars import Context, copy_context
 from functools import cache, partial, wraps
 from typing import Any
 
-from worker_agent.runtime.metering.attribution import PROCESS, current_owner
+from worker_agent.runtime.metering.attribution import PROCESS, current_owner, inheriting_threads
 
 
 @cache
@@ -42,6 +42,7 @@ def carry_context() -> None:
 
 def _run_thread(thread: threading.Thread, context: Context, run: Callable[[], object]) -> None:
     del vars(thread)["run"]  # A finished thread must not keep the task's data alive.
+    context.run(inheriting_threads.set, (*context.get(inheriting_threads, ()), thread))
     context.run(run)
 
 

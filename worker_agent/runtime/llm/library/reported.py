@@ -33,7 +33,7 @@ from worker_agent.runtime.llm.library.handover import Handover
 from worker_agent.runtime.llm.messages import Reply
 from worker_agent.runtime.llm.providers import host_of
 from worker_agent.runtime.llm.reading import PartialReply
-from worker_agent.runtime.metering.attribution import already_metered, current_owner
+from worker_agent.runtime.metering.attribution import already_metered, meter_for_call
 from worker_agent.runtime.metering.call import ModelRequest
 from worker_agent.runtime.metering.stopped import TransferEnd
 
@@ -158,7 +158,7 @@ async def _metered(
     reading: _Reading, transfer: Callable[[], Awaitable[parts.ModelResponse]]
 ) -> AsyncIterator[_Transfer]:
     """Reserve a call, and yield the asyncio task that runs its transfer."""
-    meter = current_owner.get().meter
+    meter = meter_for_call()
     if meter is None:
         raise TaskCancelled("the attempt has ended")
     async with meter.resources.get(ModelEndpoint).providers.call(meter, reading) as call:

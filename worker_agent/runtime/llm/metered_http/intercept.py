@@ -22,7 +22,7 @@ from worker_agent.runtime.llm.metered_http.closing import defer_closing
 from worker_agent.runtime.llm.metered_http.exchange import Exchange
 from worker_agent.runtime.llm.metered_http.stream_usage import UsageOption, needs_usage_option
 from worker_agent.runtime.llm.recognition import billed_api, meterable
-from worker_agent.runtime.metering.attribution import already_metered, current_owner, is_metered
+from worker_agent.runtime.metering.attribution import already_metered, current_owner, is_metered, meter_for_call
 from worker_agent.runtime.metering.call import CallRefused
 from worker_agent.runtime.metering.reservations import holds_reservation
 
@@ -152,7 +152,7 @@ def _exchange(request: Any, is_client_closed: Callable[[], bool] = lambda: False
     if not call:
         _check_api(billed_api(url.host, url.path, request.headers.get("user-agent", "")), "httpx or requests")
         return None
-    meter = current_owner.get().meter
+    meter = meter_for_call()
     if not meter:
         _count_unattributed("a model call was made outside a running task")
         return None

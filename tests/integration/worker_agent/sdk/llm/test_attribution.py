@@ -2,11 +2,13 @@
 
 import asyncio
 import json
+import queue
 import threading
 import urllib.request
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
 from functools import partial
 from typing import Any
 
@@ -22,8 +24,10 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
 from tests.integration.worker_agent.sdk.llm.conftest import Tasks
 from tests.support.servers.llm import HI, STREAM, TOKENS, Provider, failure
-from worker_agent import App, Context, Throttled, current_context
+from tests.unit.worker_agent.sdk.test_replay import from_before_upgrade
+from worker_agent import App, Context, Step, Throttled, current_context
 from worker_agent.common import metrics
+from worker_agent.handler import leftovers
 from worker_agent.runtime.metering import meter
 from worker_agent.testing import AppTester
 
@@ -251,3 +255,90 @@ async def test_a_worker_that_a_startup_hook_has_started_can_call_a_model(
     async with AppTester(app):
         has_job.set()
         assert await workers[0] == "HI"
+
+
+class SharedThread:
+    """Runs the jobs of all tasks. The first job starts it."""
+
+    def __init__(self) -> None:
+        self._jobs = queue.SimpleQueue()
+        self._thread = threading.Thread(target=self._work, name="shared")
+
+    def run(self, job):
+        if not self._thread.ident:
+            self._thread.start()
+        result = Future()
+        self._jobs.put((job, result))
+        return result.result()
+
+    def close(self):
+        self._jobs.put(None)
+        self._thread.join()
+
+    def _work(self):
+        for job, result in iter(self._jobs.get, None):
+            result.set_result(job())
+
+
+@pytest.fixture
+def shared(monkeypatch):
+    monkeypatch.setattr(leftovers, "THREAD_EXIT_S", 0.01)
+    thread = SharedThread()
+    yield thread
+    thread.close()
+
+
+@pytest.mark.parametrize("has_own_threads", [False, True])
+async def test_a_shared_thread_fails_the_task_that_would_pay_for_all(tasks, blocking, shared, has_own_threads):
+    """That happens at its first use, and not only once two users overlap."""
+
+    def call():
+        return blocking.chat.completions.create(**CHAT).id
+
+    job = partial(in_thread, call) if has_own_threads else call
+    with pytest.raises(InvalidRequest, match="the thread 'shared' was still running"):
+        await tasks.call(lambda: shared.run(job))
+
+
+async def test_a_shared_thread_may_run_jobs_in_their_senders_contexts(tasks, blocking, shared):
+    call = partial(blocking.chat.completions.create, **CHAT)
+    for user in ("ann", "bob"):
+        await tasks.call(lambda: shared.run(partial(copy_context().run, call)), user)
+    assert tasks.tokens_used == {"ann": TOKENS, "bob": TOKENS}
+
+
+async def test_a_thread_need_not_be_joined_once_it_has_delivered(tasks, blocking):
+    def handler():
+        reply = Future()
+        threading.Thread(target=lambda: reply.set_result(blocking.chat.completions.create(**CHAT))).start()
+        reply.result()
+
+    await tasks.call(handler)
+    assert tasks.tokens_used["ann"] == TOKENS
+
+
+async def test_a_task_from_before_the_upgrade_may_leave_a_thread_running(tasks, blocking, shared):
+    await from_before_upgrade(tasks).call(lambda: shared.run(partial(blocking.chat.completions.create, **CHAT)))
+    assert tasks.tokens_used["ann"] == TOKENS
+
+
+async def test_a_shared_asyncio_task_that_a_step_has_started_fails_the_task(tasks, provider):
+    has_replied = asyncio.Event()
+    workers = []
+
+    async def work():
+        async with openai.AsyncOpenAI(base_url=provider.url, api_key="sk-own") as client:
+            await client.chat.completions.create(**CHAT)
+        has_replied.set()
+        await asyncio.Event().wait()
+
+    async def handler():
+        await current_context().step(Step("ask", inputs=[]), start)
+
+    async def start():
+        workers.append(asyncio.create_task(work()))
+        await has_replied.wait()
+
+    with pytest.raises(InvalidRequest, match="still running work"):
+        await tasks.call(handler)
+    workers[0].cancel()
