@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from worker_agent.common.conversation.budget import TOKEN_BYTES, text_tokens
-from worker_agent.runtime.llm.hidden_costs import may_reason, uses_providers_tools
+from worker_agent.runtime.llm.hosted_tools import may_act
 from worker_agent.runtime.llm.messages import split_files
 from worker_agent.runtime.metering.call import CallRefused, ModelRequest
 from worker_agent.runtime.metering.counts import COUNT_MAX
@@ -89,7 +89,6 @@ def describe(api: str, url: str, body: Mapping[str, Any], reply_tokens: int, upl
     # For media, `limit` is the expected size.
     is_text = operation in ("chat", "text_completion")
     reserved = min(limit, RESERVED_REPLY_TOKENS) if is_text else limit
-    has_hidden_costs = operation == "chat" and (bool(file_parts) or may_reason(body))
     return ModelRequest(
         operation=operation,
         url=url,
@@ -101,7 +100,7 @@ def describe(api: str, url: str, body: Mapping[str, Any], reply_tokens: int, upl
         output_tokens_max=replies * limit,
         output_tokens_reserved=replies * reserved,
         units=units,
-        needs_final_count=has_hidden_costs and not uses_providers_tools(body),
+        needs_final_count=operation == "chat" and not may_act(body),
         has_document=files.generous >= DOCUMENT.generous,
     )
 

@@ -40,8 +40,8 @@ class ModelRequest:
     needs_final_count: bool = False
     """Whether a stopped call should still be read to its end, to get the provider's token count.
 
-    This is true if the usage cannot be estimated, as with files or hidden reasoning, and the provider runs no tools
-    that would go on acting.
+    No estimate shows files, hidden reasoning or searches, and a crafted text has four times the estimated tokens. So
+    this is true of every chat call, unless the provider runs tools that would go on acting.
     """
     has_document: bool = False
     """Whether the prompt has a file such as a PDF, of which `input_tokens` counts only one page."""

@@ -218,6 +218,8 @@ class Meter:
             else:
                 self._prompts.remember(record.number, prefixes)
             ended = _ended(record, response, failure)
+            if _is_stop(failure) and not call.rest:
+                response = _with_whole_document(request, response, most)
             usage = self._prices.price(request, response)
             stopped = self.resources.get(StoppedCalls)
             if call.rest:
@@ -288,6 +290,19 @@ class Meter:
             await self._runtime.call(request)
 
 
+def _is_stop(failure: BaseException | None) -> bool:
+    return isinstance(failure, asyncio.CancelledError | TaskCancelled)
+
+
+def _with_whole_document(request: ModelRequest, response: ModelResponse, most: Usage) -> ModelResponse:
+    """Return the response of a call that was cut off. A document that nobody has counted has its greatest length."""
+    usage = response.usage
+    is_uncounted = usage.is_estimate and usage.input_tokens == request.input_tokens
+    if not request.has_document or not is_uncounted:
+        return response
+    return replace(response, usage=replace(usage, input_tokens=most.input_tokens))
+
+
 def _abridged(record: ModelCall) -> ModelCall:
     """Return a record with only the start and the end of its last message."""
     last = [replace(message, text=cut(message.text, LABEL_CHARS_MAX)) for message in record.prompt[-1:]]
@@ -307,6 +322,6 @@ def _ended(record: ModelCall, response: ModelResponse, failure: BaseException | 
 def _error_text(failure: BaseException | None) -> str:
     if failure is None:
         return ""
-    if isinstance(failure, asyncio.CancelledError | TaskCancelled):
+    if _is_stop(failure):
         return "cancelled"
     return cut(f"{type(failure).__name__}: {failure}".removesuffix(": "), ERROR_CHARS_MAX)

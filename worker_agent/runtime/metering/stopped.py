@@ -1,4 +1,4 @@
-"""Keep reading the reply of a stopped model call whose tokens only the provider can count.
+"""Keep reading the reply of a stopped model call, because only the provider can count its tokens.
 
 Its count comes last, and nothing before it shows a document's pages or hidden reasoning. So the caller is released at
 once, while this process keeps the connection and the instance keeps the reservation.

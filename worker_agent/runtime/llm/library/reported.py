@@ -107,9 +107,7 @@ class ReportedModel(WrapperModel):
             "max_tokens": (settings or {}).get("max_tokens"),
         }
         request = describe("chat/completions", self.base_url or "", body, PLAIN_TOKENS)
-        # Each provider has its own settings for reasoning, and `body` shows none of them.
-        has_hidden_costs = request.needs_final_count or bool(self.profile.get("supports_thinking"))
-        needs_final_count = has_hidden_costs and not parameters.native_tools  # Those would go on acting after a stop.
+        needs_final_count = not parameters.native_tools  # Those may go on acting after a stop.
         return replace(request, priced_as=self._priced_as, needs_final_count=needs_final_count)
 
 

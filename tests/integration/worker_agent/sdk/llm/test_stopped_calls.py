@@ -38,6 +38,12 @@ QUESTION: dict[str, Any] = {
     "max_completion_tokens": LIMIT_TOKENS,
 }
 STREAMED: dict[str, Any] = QUESTION | {"stream": True}
+ACTING: dict[str, Any] = {
+    "model": "gpt-4o",
+    "input": "Why?",
+    "stream": True,
+    "tools": [{"type": "mcp", "server_label": "shop", "server_url": "https://mcp.example.com"}],
+}
 KEY = {"Authorization": "Bearer own"}
 
 
@@ -217,11 +223,32 @@ async def test_the_end_of_the_process_costs_one_page(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize(
-    "change", [{"model": "gpt-4o"}, {"model": "unpriced"}, {"reasoning_effort": "none"}, {"web_search_options": {}}]
+    "change",
+    [{"model": "gpt-4o"}, {"reasoning_effort": "none"}, {"messages": PDF, "web_search_options": {}}],
 )
-async def test_other_calls_are_cut_off(scene: Scene, change: dict[str, Any]) -> None:
+async def test_a_call_without_reasoning_or_with_a_search(scene: Scene, change: dict[str, Any]) -> None:
+    """The provider counts far more tokens than the prompt's length suggests."""
+    async with httpx.AsyncClient(base_url=scene.model.url, headers=KEY, timeout=WAIT_S) as client:
+        await scene.expect_the_bill(lambda _: client.post("/v1/chat/completions", json=STREAMED | change))
+
+
+async def test_a_pdf_that_is_cut_off_costs_its_hold(scene: Scene) -> None:
+    file = {"type": "input_file", "filename": "a.pdf", "file_data": PDF_URL}
+    body = ACTING | {"input": [{"role": "user", "content": [file]}]}
     async with (
         httpx.AsyncClient(base_url=scene.model.url, headers=KEY, timeout=WAIT_S) as client,
-        scene.stopped(lambda _: client.post("/v1/chat/completions", json=STREAMED | change)),
+        scene.stopped(lambda _: client.post("/v1/responses", json=body)),
+    ):
+        input_tokens, _ = await scene.charged()
+        assert input_tokens == 128_000  # The model's context window.
+
+
+@pytest.mark.parametrize(
+    ("api", "body"), [("chat/completions", STREAMED | {"model": "unpriced"}), ("responses", ACTING)]
+)
+async def test_other_calls_are_cut_off(scene: Scene, api: str, body: dict[str, Any]) -> None:
+    async with (
+        httpx.AsyncClient(base_url=scene.model.url, headers=KEY, timeout=WAIT_S) as client,
+        scene.stopped(lambda _: client.post(f"/v1/{api}", json=body)),
     ):
         assert sum(await scene.charged()) < 100
