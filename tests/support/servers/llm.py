@@ -70,10 +70,14 @@ def ask_blocking(ctx: BlockingContext) -> str:
     return ctx.llm.chat("a").text + ctx.llm.complete("b").text
 
 
+CUT_OFF: dict[str, Any] = {"model": "own", "stream": True, "max_tokens": 16_000, "extra_body": {"mcp_servers": ["a"]}}
+"""A stop cuts this call off, because the provider's tools would go on acting."""
+
+
 @app.task(pool="gpt", attempts_max=1)
 async def stall(ctx: Context, then: str = "wait") -> None:
-    """Get four words of a stream that never ends. Then wait, fail or crash. Without reasoning, it is cut off."""
-    call = asyncio.ensure_future(ctx.llm.chat("stall", reasoning_effort="none", stream=True, max_tokens=16_000))
+    """Get four words of a stream that never ends. Then wait, fail or crash."""
+    call = asyncio.ensure_future(ctx.llm.chat("stall", **CUT_OFF))
     if then == "wait":
         await call
     call.add_done_callback(lambda _: call.cancelled() or call.exception())
@@ -88,7 +92,7 @@ async def stall(ctx: Context, then: str = "wait") -> None:
 
 @app.task(pool="gpt", attempts_max=1)
 def stall_blocking(ctx: BlockingContext) -> None:
-    ctx.llm.chat("stall", reasoning_effort="none", stream=True, max_tokens=16_000)
+    ctx.llm.chat("stall", **CUT_OFF)
 
 
 @app.task(pool="gpt", attempts_max=2)

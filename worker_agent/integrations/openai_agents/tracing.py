@@ -53,7 +53,7 @@ class _OnRequest(TracingProcessor):
         self._uploader.shutdown(timeout)
 
     def force_flush(self) -> None:
-        self._uploader.force_flush()
+        self._uploader.force_flush()  # type: ignore[no-untyped-call]
 
 
 def _may_upload() -> bool:

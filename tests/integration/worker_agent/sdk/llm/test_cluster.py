@@ -17,7 +17,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster, wait_for_instances
-from tests.support.servers.llm import MODEL, STALLED_TOKENS, STALLED_WORDS, TOKENS, Provider, failure
+from tests.support.servers.llm import STALLED_TOKENS, STALLED_WORDS, TOKENS, Provider, failure
 from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.behaviour
@@ -138,7 +138,7 @@ def test_an_interrupted_stream_is_charged_what_it_used(client: ClusterClient, na
     (total,) = client.quotas.history(("task", "model"), user=user)
     assert (total.task, total.model, total.output_tokens, total.calls, total.estimated_calls) == (
         name,
-        MODEL,
+        "own",
         4,
         1,
         1,

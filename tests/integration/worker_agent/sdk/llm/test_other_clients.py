@@ -214,7 +214,7 @@ async def test_an_abandoned_stream_is_not_cheaper(
     tasks: Tasks, provider: Provider, client: openai.AsyncOpenAI, blocking: openai.OpenAI, ending: str
 ) -> None:
     provider.script.append(held := HeldStream("stop" if ending == "close after the text" else None))
-    request = CHAT | {"stream": True, "max_completion_tokens": 9_000, "reasoning_effort": "none"}  # So it is cut off.
+    request = CHAT | {"stream": True, "max_completion_tokens": 9_000, "model": "unpriced"}  # So it is cut off.
     streams = []
 
     async def handler() -> None:

@@ -19,7 +19,7 @@ from worker_agent.runtime.llm.proxy.server import Proxy
 
 MODEL = LlmSettings().model
 CHAT = {"model": MODEL, "messages": [HI]}
-CUT_OFF = CHAT | {"stream": True, "max_completion_tokens": 9_000, "reasoning_effort": "none"}
+CUT_OFF = CHAT | {"stream": True, "max_completion_tokens": 9_000, "model": "unpriced"}
 """A call that is not read to its end after the proxy's. test_stopped_calls.py has the others."""
 RESPOND = {"model": MODEL, "input": "hi"}
 
@@ -101,7 +101,7 @@ async def test_disconnecting_before_the_usage_saves_nothing(
     monkeypatch.setattr("worker_agent.runtime.llm.proxy.server.DRAIN_S", 60 if provider_ends else 0.01)
 
     async def handler() -> None:
-        async with current_context().llm.proxy() as proxy:
+        async with current_context().llm.proxy(models=["unpriced"]) as proxy:
             url, body = (
                 f"{proxy.base_url}/chat/completions",
                 CUT_OFF | {"n": 2},
@@ -144,7 +144,7 @@ async def test_a_program_that_has_made_calls_waits_for_its_quota(tasks: Tasks) -
 
 async def test_cancelling_the_task_does_not_make_a_call_cheaper(tasks: Tasks, provider: Provider) -> None:
     async def handler() -> None:
-        async with current_context().llm.proxy() as proxy:
+        async with current_context().llm.proxy(models=["unpriced"]) as proxy:
             url, body = f"{proxy.base_url}/chat/completions", CUT_OFF
             async with aiohttp.request("POST", url, json=body, headers={"Authorization": f"Bearer {proxy.api_key}"}):
                 tasks.cancel("task")
