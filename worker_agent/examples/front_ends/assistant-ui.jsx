@@ -10,7 +10,10 @@ import { gateway, headers, paint, task, threadId } from "./settings.js";
 import { AssistantUiAgent } from "./thread-agent.js";
 
 const agent = new AssistantUiAgent({ url: `${gateway}/v1/ag-ui/${task}`, threadId, headers });
-const paintTool = { toolName: "paint", description: "Color the page.", parameters: z.object({ color: z.string() }), execute: paint };
+const paintTool = {
+  toolName: "paint", description: "Color the page.", parameters: z.object({ color: z.string() }),
+  execute: (input, { toolCallId }) => agent.runOnce(toolCallId, () => paint(input)),
+};
 
 // assistant-ui's own adapters take images and text. This one takes any file.
 const attachments = {

@@ -13,7 +13,11 @@ const agents = { default: agent };
 function Chat() {
   const [error, setError] = useState("");
   useAgentContext({ description: "The page", value: document.title });
-  useFrontendTool({ name: "paint", description: "Color the page.", parameters: z.object({ color: z.string() }), handler: paint });
+  useFrontendTool({
+    name: "paint", description: "Color the page.", parameters: z.object({ color: z.string() }),
+    reconnectBehavior: "resume-pending", // Otherwise the turn would wait for ever after a reload.
+    handler: (input, { toolCall }) => agent.runOnce(toolCall.id, () => paint(input)),
+  });
   useInterrupt({
     render: ({ interrupt, resolve }) => (
       <p className="approval">

@@ -7,6 +7,7 @@ export const headers = { Authorization: `Bearer ${settings.get("token")}` };
 
 /** The page's own tool. */
 export function paint({ color }) {
+  console.log("painting", color);
   document.body.style.background = color;
   return `The page is ${color}.`;
 }

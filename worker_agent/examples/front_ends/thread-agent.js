@@ -1,6 +1,10 @@
-// Connects an AG-UI client, such as assistant-ui or CopilotKit, to a thread. Copy this file into your project.
+// Connects an AG-UI client, such as assistant-ui or CopilotKit, to a thread. Copy this file and run-once.js into your project.
 import { HttpAgent } from "@ag-ui/client";
-import { concatMap } from "rxjs";
+import { concatMap, tap } from "rxjs";
+import { runOnce } from "./run-once.js";
+
+/** The id of the latest message with each call. Some models use the same call id again. Clones of an agent share it. */
+const callMessages = new Map();
 
 /** Takes the options of HttpAgent. Its `url` is GATEWAY/v1/ag-ui/TASK. */
 export class ThreadAgent extends HttpAgent {
@@ -29,7 +33,19 @@ export class ThreadAgent extends HttpAgent {
     // The thread has the earlier attachments. Sending them again would soon exceed the size of a request.
     const last = input.messages.findLastIndex((each) => each.role === "user");
     const messages = input.messages.map((each, index) => (each.role === "user" && index < last ? { ...each, content: "" } : each));
-    return super.run({ ...input, messages }).pipe(concatMap((event) => this.withImages(event)));
+    return super.run({ ...input, messages }).pipe(tap((event) => this.noteCalls(event)), concatMap((event) => this.withImages(event)));
+  }
+
+  /** Return the result of one of the page's tools. `run` is called once, even after a reload or in two tabs. */
+  runOnce(toolCallId, run) {
+    return runOnce(`${callMessages.get(`${this.threadId}/${toolCallId}`)}/${toolCallId}`, run);
+  }
+
+  noteCalls(event) {
+    if (event.type === "TOOL_CALL_START") callMessages.set(`${this.threadId}/${event.toolCallId}`, event.parentMessageId);
+    for (const message of event.type === "MESSAGES_SNAPSHOT" ? event.messages : []) {
+      for (const call of message.toolCalls ?? []) callMessages.set(`${this.threadId}/${call.id}`, message.id);
+    }
   }
 
   /** A stored image needs the token, which an <img> cannot send. */

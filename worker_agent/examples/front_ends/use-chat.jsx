@@ -11,7 +11,7 @@ function Chat() {
     gateway, task, headers,
     id: threadId,
     body: () => ({ context: { page: document.title }, tools }),
-    onToolCall: ({ toolCall }) => void chat.addToolOutput({ toolCallId: toolCall.toolCallId, output: paint(toolCall.input) }),
+    runTool: ({ input }) => paint(input),
   });
   const [editedId, setEditedId] = useState();
   const isRunning = chat.status === "submitted" || chat.status === "streaming";

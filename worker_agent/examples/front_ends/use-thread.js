@@ -1,15 +1,18 @@
-// Connects the AI SDK's `useChat` to a thread. Copy this file into your project.
+// Connects the AI SDK's `useChat` to a thread. Copy this file and run-once.js into your project.
 import { useChat } from "@ai-sdk/react";
 import { DefaultChatTransport, generateId, lastAssistantMessageIsCompleteWithApprovalResponses, lastAssistantMessageIsCompleteWithToolCalls } from "ai";
 import { useEffect, useMemo } from "react";
+import { runOnce } from "./run-once.js";
 
 /**
  * Like `useChat`, but it restores the thread `id`, and its `stop` cancels the turn.
  * `body` may have the page's `context` and `tools`. `headers` and `body` may be functions, to stay up to date.
+ * `runTool(toolCall)` returns the output of one of those tools. It is called once, even after a reload or in two tabs.
  */
-export function useThread({ gateway, task, id, headers, body, ...options }) {
+export function useThread({ gateway, task, id, headers, body, runTool, ...options }) {
   const thread = useMemo(() => new Thread({ gateway, task, id, headers, body }), [gateway, task, id]);
   const chat = useChat({
+    onToolCall: ({ toolCall }) => void answerCall(toolCall).catch(options.onError ?? console.error),
     ...options,
     id,
     transport: thread.transport,
@@ -20,6 +23,15 @@ export function useThread({ gateway, task, id, headers, body, ...options }) {
       refresh(finished).catch(options.onError ?? console.error);
     },
   });
+
+  async function answerCall(toolCall) {
+    if (!runTool) return;
+    const answer = await runOnce(toolCall.providerMetadata.fleet.callKey, () => runTool(toolCall)).then(
+      (output) => ({ output }),
+      (error) => ({ state: "output-error", errorText: error.message }),
+    );
+    await chat.addToolOutput({ toolCallId: toolCall.toolCallId, ...answer });
+  }
 
   async function refresh({ messages, isError, isAbort }) {
     const hasWithdrawn = messages.slice(0, -1).some((each) => each.parts.some((part) => part.approval && !part.state.startsWith("output-")));

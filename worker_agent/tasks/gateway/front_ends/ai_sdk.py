@@ -229,6 +229,8 @@ class ReplyRenderer:
         for approval in approvals:
             if approval.is_front_end_call:
                 self._offer(approval.tool_calls[0], is_provider_executed=False)
+                # By this key a page runs the call only once. Some models use the same call id again.
+                self._out[-1]["providerMetadata"] = {"fleet": {"callKey": approval.id}}
         if approvals:
             end = None
         out = self._take()

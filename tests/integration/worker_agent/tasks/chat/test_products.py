@@ -237,6 +237,32 @@ def test_approvals_and_the_pages_tool(tab: ChatPage) -> None:
     assert tab.count("user") == 3
 
 
+def test_the_pages_tool_runs_once_across_tabs_and_reloads(tab: ChatPage) -> None:
+    """The first tab's result is lost on its way, so the call stays open for a second tab and for a reload."""
+    painted = []
+    tab.page.context.on("console", lambda line: painted.append(line.text) if "painting" in line.text else None)
+
+    def lose_results(route):
+        if "The page is ivory" in (route.request.post_data or ""):
+            route.abort()
+        else:
+            route.continue_()
+
+    tab.page.route(re.compile("/v1/"), lose_results)
+    tab.open("shop")
+    with tab.page.expect_event("requestfailed", lambda request: "The page is ivory" in (request.post_data or "")):
+        tab.send(script(tab.user.name, [call("paint", color="ivory")], "finished"))
+    tab.page.reload()
+    other = tab.another()
+    if tab.product == "assistant-ui":  # It only shows a call that it has restored.
+        expect(other.page.get_by_text("paint:", exact=True)).to_be_visible()
+        other.wait_idle()
+    else:
+        expect(other.texts.last).to_have_text("finished")
+        assert tab.model.requests[-1]["messages"][-1]["content"] == "The page is ivory."
+    assert painted == ["painting ivory"]
+
+
 def test_the_buttons_still_work_after_a_typed_yes(tab: ChatPage) -> None:
     name = tab.user.name
     tab.open("shop")
