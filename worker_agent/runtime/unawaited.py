@@ -53,6 +53,11 @@ class UnstartedCalls:
         if forgotten:
             raise self._explain(forgotten)
 
+    def close_dropped(self) -> None:
+        """Keep Python from warning about the calls that an exception has dropped on its way out of the handler."""
+        for coroutine in self.dropped:
+            coroutine.close()
+
     def _explain(self, forgotten: list[Coroutine[Any, Any, Any]]) -> InvalidRequest:
         for coroutine in forgotten:
             coroutine.close()  # Otherwise Python would also warn that it was never awaited.

@@ -78,6 +78,6 @@ async def test_a_bare_answer_neither_answers_nor_withdraws(tester: AppTester, wo
     asking = await post(tester, "pay")
     assert await reply(tester, word) == ANSWER_NEEDS_BUTTON
     assert await tester.result(await post(tester, word, replaces=3)) == ANSWER_NEEDS_BUTTON
-    await tester.signal(asking, "ok", "by button", sender="user")
-    assert await tester.result(asking) == "paid: by button"
-    assert await reply(tester, "history") == "pay | paid: by button | history"
+    await tester.signal(asking, "ok", False, sender="user")
+    assert await tester.result(asking) == "paid: False"
+    assert await reply(tester, "history") == "pay | paid: False | history"

@@ -1,6 +1,7 @@
 """A call of `ctx` or an asyncio task that a handler does not await is reported."""
 
 import asyncio
+import gc
 import inspect
 from collections.abc import Callable
 from contextlib import suppress
@@ -114,6 +115,7 @@ async def test_a_dropped_call_does_not_hide_the_error_that_has_dropped_it() -> N
 
     with pytest.raises(Crash):
         await run(serve(handler))
+    gc.collect()  # A warning would fail this test, and not a later one.
 
 
 async def test_a_task_from_before_the_upgrade_keeps_its_rules() -> None:
