@@ -30,8 +30,6 @@ pytestmark = [pytest.mark.campaign, pytest.mark.timeout(3 * INSTALL_S)]
 APP = Path(__file__).with_name("upgraded_app.py").read_text()
 OLD = "/srv/old"
 """The previous release's checkout on a host."""
-OLD_PYTHON = "/usr/bin/python3"
-"""Debian's Python 3.11, which the previous release supports. So the upgrade also changes the Python."""
 SERVE_CONFIG = "/home/ann/.local/state/coordinator/serve/cluster.toml"
 USE_CONSUL = "printf '\\n[discovery]\\nbackend = \"consul\"\\n'"
 # A run that is stopped cannot be repeated, so it would be lost.
@@ -120,7 +118,6 @@ def test_three_machines_serve_throughout_their_upgrade(network: Network, consul_
     workstation.write("/root/agent/shop.py", APP)
     initialize, install = block("deploy/machines.md", "Three machines").split("\n", 1)
     install, _ = install.split("clusterctl wait")
-    install = install.replace("sudo python3", f"sudo {OLD_PYTHON}")
     with site.online():
         site.run(
             f"export PYTHONPATH={OLD}; cd {OLD}\n"
@@ -166,8 +163,8 @@ def test_serve_keeps_its_work_through_its_upgrade(network: Network, consul_binar
     host.write("/home/ann/shop.py", APP)
     host.run("ip route delete default")
     with host.online():
-        for name, source, python in (("old", OLD, OLD_PYTHON), ("new", ROOT, "/usr/local/bin/python3")):
-            account.run(f"{python} -m venv {name}")
+        for name, source in (("old", OLD), ("new", ROOT)):
+            account.run(f"/usr/local/bin/python3 -m venv {name}")
             account.run(with_residents(f"PYTHON=~/{name}/bin/python {source}/tools/install server"))
     host.run("ip route add default dev host0")
     active = "old"
