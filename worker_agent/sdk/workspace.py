@@ -86,7 +86,8 @@ class Workspace:
             ```
         """
         data = _to_bytes(stdin)
-        child = await self._programs.start(command, env or {}, os.fspath(cwd))
+        with self._programs.writers.changing():
+            child = await self._programs.start(command, env or {}, os.fspath(cwd))
         outputs = [_Output(output_bytes_max), _Output(output_bytes_max)]
         child.stdin.write(data)
         child.stdin.close()
@@ -122,6 +123,7 @@ class Workspace:
             env: Variables to add. It inherits none from the handler.
             cwd: Its working directory.
         """
+        self._programs.writers.is_opaque = True  # Any step may talk to it.
         child = await self._programs.start(command, env or {}, os.fspath(cwd))
         self._programs.log_errors(child, command[0])
         return Process(child)
@@ -144,7 +146,8 @@ class Workspace:
             data: Its content. Text is written as UTF-8.
             append: Add to the end instead.
         """
-        await self._call(beneath.write_file, path, _to_bytes(data), append)
+        with self._programs.writers.changing() as paths:
+            paths.append(await self._call(beneath.write_file, path, _to_bytes(data), append))
 
     async def list(self, path: StrPath = ".") -> builtins.list[FileInfo]:
         """Return the entries of a directory, sorted by name.
@@ -161,7 +164,8 @@ class Workspace:
         Args:
             path: The entry. If it is a link, its target stays.
         """
-        await self._call(beneath.delete_entry, path)
+        with self._programs.writers.changing() as paths:
+            paths.append(await self._call(beneath.delete_entry, path))
 
     async def _call(self, function: Callable[..., Any], path: StrPath, *arguments: object) -> Any:
         self._programs.check_open()

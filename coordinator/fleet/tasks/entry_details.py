@@ -20,7 +20,7 @@ Role: TypeAlias = Literal["effect", "model", "read", "time", "bookkeeping", "wor
 compact_json = json.JSONEncoder(separators=(",", ":")).encode
 
 
-class FileChanges(msgspec.Struct, frozen=True):
+class FileChanges(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a step has changed, as the root references of the workspace's versions before and after it."""
 
     number: int
@@ -29,6 +29,13 @@ class FileChanges(msgspec.Struct, frozen=True):
     """The committed version that the attempt began with."""
     befores: list[str]
     after: str
+    only: list[str] | None = None
+    """If given, the changes at other paths are those of concurrent steps, and a replay leaves them out."""
+    unfinished: dict[str, dict[str, list[str] | None]] | None = None
+    """The concurrent steps whose changes may be among these: by the version at which they began, and then by key.
+
+    Each has the paths that it may have changed, or None for any.
+    """
 
 
 class WakeCause(msgspec.Struct, frozen=True, omit_defaults=True):

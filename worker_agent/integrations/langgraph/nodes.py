@@ -33,6 +33,7 @@ class NodeRun:
         has_yes = any(is_yes(run, answer, self._id_of(index)) for index, answer in enumerate(self._answers))
         self.permit = Permit(run, task.id) if has_yes and not is_repeatable and not run.is_probe else None
         is_called = task.path[-1] is True
+        self._is_repeatable = is_repeatable
         self._asker = Asker(
             run,
             f"node {task.name!r}",
@@ -95,8 +96,12 @@ class NodeRun:
 
     @contextmanager
     def _checking_questions(self) -> Iterator[None]:
+        name = f"node {self._task.name!r}"
         try:
-            with self._asker.running():
+            with (
+                self._run.adapter.changing_files(self._task.id, name, may_repeat=self._is_repeatable),
+                self._asker.running(),
+            ):
                 yield
         except Exception as error:
             if error is self._run.refusal or isinstance(error, NonDeterministic):

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from worker_agent.common.process.restrictions.paths import SYMLINKS_MAX
 from worker_agent.common.sandbox.bubblewrap import WORKSPACE
@@ -117,7 +117,7 @@ def open_root(root: str) -> Directory:
 
 def read_file(root: str, path: str, bytes_max: int) -> bytes:
     """Return the content of a file."""
-    with _resolve(root, path) as (directory, name), directory.file(name, os.O_RDONLY) as descriptor:
+    with _resolve(root, path) as (directory, name, _), directory.file(name, os.O_RDONLY) as descriptor:
         size_bytes = os.fstat(descriptor).st_size
         if size_bytes > bytes_max:
             raise OSError(errno.EFBIG, f"The file has {size_bytes} bytes, over bytes_max = {bytes_max}")
@@ -125,20 +125,21 @@ def read_file(root: str, path: str, bytes_max: int) -> bytes:
             return file.read(size_bytes)
 
 
-def write_file(root: str, path: str, data: bytes, appends: bool) -> None:
-    """Write a file, and create the directories above it."""
+def write_file(root: str, path: str, data: bytes, appends: bool) -> str:
+    """Write a file, and create the directories above it. Return its resolved path."""
     flags = os.O_WRONLY | os.O_CREAT | (os.O_APPEND if appends else os.O_TRUNC)
     with (
-        _resolve(root, path, creates=True) as (directory, name),
+        _resolve(root, path, creates=True) as (directory, name, resolved),
         directory.file(name, flags) as descriptor,
         open(descriptor, "wb", closefd=False) as file,
     ):
         file.write(data)
+    return resolved
 
 
 def list_directory(root: str, path: str) -> list[FileInfo]:
     """Return the entries of a directory, sorted by name."""
-    with _resolve(root, f"{path or '.'}/.") as (directory, _):
+    with _resolve(root, f"{path or '.'}/.") as (directory, _, _):
         return [_describe(*each) for each in sorted(directory.statuses())]
 
 
@@ -151,20 +152,29 @@ def _describe(name: str, status: os.stat_result) -> FileInfo:
     return FileInfo(name, "link" if stat.S_ISLNK(status.st_mode) else "other", 0)
 
 
-def delete_entry(root: str, path: str) -> None:
-    """Remove a file, a link or an empty directory."""
-    with _resolve(root, path.rstrip("/"), follows=False) as (directory, name):
+def delete_entry(root: str, path: str) -> str:
+    """Remove a file, a link or an empty directory. Return its resolved path."""
+    with _resolve(root, path.rstrip("/"), follows=False) as (directory, name, resolved):
         remove = os.rmdir if stat.S_ISDIR(directory.status(name).st_mode) else os.unlink
         remove(directory.entry(name), dir_fd=directory.descriptor)
+    return resolved
+
+
+class _Resolved(NamedTuple):
+    parent: Directory
+    name: str
+    path: str
+    """The path from the workspace's root, through no link."""
 
 
 @contextmanager
-def _resolve(root: str, path: str, *, creates: bool = False, follows: bool = True) -> Iterator[tuple[Directory, str]]:
+def _resolve(root: str, path: str, *, creates: bool = False, follows: bool = True) -> Iterator[_Resolved]:
     """Resolve a path inside the workspace as a sandboxed program would, and yield the open parent and the last name.
 
     `creates` creates missing parents. `follows` follows a symbolic link in the last name. Errors name `path`.
     """
     trail = [open_root(root)]
+    trail_names: list[str] = []
     try:
         names = _names(path)
         links = 0
@@ -179,6 +189,7 @@ def _resolve(root: str, path: str, *, creates: bool = False, follows: bool = Tru
                 if len(trail) == 1:
                     raise _outside()
                 trail.pop().close()
+                trail_names.pop()
                 continue
             # `follows` concerns only the last name.
             target = _target(directory, name) if names or follows else ""
@@ -189,12 +200,15 @@ def _resolve(root: str, path: str, *, creates: bool = False, follows: bool = Tru
                 names = _names(target) + names
                 while posixpath.isabs(target) and len(trail) > 1:
                     trail.pop().close()
+                    trail_names.pop()
             elif names:
                 with suppress(FileExistsError):
                     if creates:
                         os.mkdir(directory.entry(name), 0o755, dir_fd=directory.descriptor)
                 trail.append(directory.child(name))
-        yield trail[-1], "." if name == ".." else name
+                trail_names.append(name)
+        name = "." if name == ".." else name
+        yield _Resolved(trail[-1], name, "/".join([*trail_names, name]))
     except OSError as error:
         raise OSError(error.errno, error.strerror, path) from None
     finally:

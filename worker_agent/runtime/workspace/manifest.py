@@ -113,6 +113,13 @@ def changed_paths(old: Mapping[str, FileEntry], new: Mapping[str, FileEntry]) ->
     return {path for path, entry in new.items() if old.get(path) != entry} | (old.keys() - new.keys())
 
 
+def content_digest(entry: FileEntry | None) -> str:
+    """Return a digest of a file's bytes or of a link's target, or "" for a directory or None."""
+    if entry is None or entry.kind == "directory":
+        return ""
+    return chunk_hash(repr([entry.kind, entry.target, *entry.chunks]).encode())
+
+
 def find_conflict(ours: Mapping[str, FileEntry | None], theirs: Mapping[str, FileEntry | None]) -> str | None:
     """Return a path at which two sets of changes cannot both be made. None stands for a removal."""
     for first, second in ((ours, theirs), (theirs, ours)):

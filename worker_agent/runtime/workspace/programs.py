@@ -20,6 +20,7 @@ from worker_agent.common.sandbox.network import Network
 from worker_agent.common.sandbox.policy import EgressPolicy
 from worker_agent.common.sandbox.proxy import Gate
 from worker_agent.errors import Outage, WorkspaceTooLarge
+from worker_agent.runtime.replay.entries.file_writers import Writers
 from worker_agent.runtime.workspace.tree import Limits
 
 DISK_FACTOR = 2
@@ -38,6 +39,8 @@ class Programs:
     ) -> None:
         self.path = path
         self.hosts = hosts
+        self.writers = Writers(is_opaque=False)
+        """Is told of each change to the files, and of each program."""
         self.gate: Gate | None = None
         """A callback that the sandbox's network proxies await before they forward anything.
 

@@ -174,6 +174,7 @@ class Steps:
                     report_journaled_call()
                 self._journal.discard_inside(path)
                 await self._matcher.end(call, write=self._writer.flush)
+                self._files.settle(path)
             return value
 
         decode = partial(self._decode, result_type, kept=kept)
@@ -309,7 +310,7 @@ class Steps:
             with self._scopes.enter(scope):
                 try:
                     if may_change_files and self._files.is_recording:
-                        async with self._files.step(call.file_changes):
+                        async with self._files.step(call.file_changes, path=call.path, name=call.name):
                             value = await function()
                     else:
                         value = await function()
