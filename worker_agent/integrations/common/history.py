@@ -5,6 +5,8 @@ their turn, and the conversation is ordered by the start of its turns. An entry 
 
     {"turn": id, "at": n, "add": [messages], "is_end": bool}    replaces the turn's messages from position n on
     {"turn": id, "results": {call id: content}}                 the results of the tool calls in its last messages
+    {"turn": id, "files": {path: [digests]}}                    replaces its unsaved files (discarded_files.py)
+    {"turn": id, "discarded": [paths]}                          a later turn has found those discarded
     {"pop": 1}, {"clear": 1}
     {"piece": text, "of": name}, then {"large": name, "pieces": n}    the JSON of a large entry
 
@@ -12,7 +14,7 @@ A turn's first entry also has "run": its task, and its number among the task's t
 the model has answered, perhaps with another prompt, replaces that turn.
 
 A tool's result is stored once: the message that later holds it leaves its content out. An entry of a turn may also
-have "state", a dictionary of values that later turns start from.
+have "state", a dictionary of values that later turns start from, and "files".
 
 In a thread, the first entry also has the turn's "position", and as "base" the whole state at its start. So a turn reads
 only the end of the log, back to the oldest turn that the thread's history has (window.py).
@@ -25,6 +27,7 @@ import json
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 from uuid import uuid4
 from weakref import WeakKeyDictionary
@@ -33,9 +36,11 @@ from coordinator.common.model.logs import POSITION_MAX
 from worker_agent.common.conversation.tool_results import OUTCOME_UNKNOWN as OUTCOME_UNKNOWN
 from worker_agent.errors import PermanentError
 from worker_agent.integrations.common.clearing import forget_earlier_turns
+from worker_agent.integrations.common.discarded_files import describe_discarded, find_discarded, unsaved_files
 from worker_agent.integrations.common.window import ThreadWindow
 from worker_agent.runtime.llm.dialect import Dialect
 from worker_agent.runtime.llm.fitting import ConversationSource
+from worker_agent.runtime.replay.entries.files import UnsavedFiles
 from worker_agent.runtime.replay.scopes import step_hint
 from worker_agent.sdk.adapter import Adapter, Appends, Events
 from worker_agent.sdk.context import Context
@@ -182,14 +187,34 @@ class MessageLog:
             reader.take(entry)
         reader.drop_unanswered(self.next_run())
 
+        await self._check_files(reader)
         blocks = self._blocks(reader)
+        notes = {}
+        for block in blocks:
+            if block.discarded and window:
+                notes[block.position] = describe_discarded(block.discarded)
+            elif block.discarded and block.messages and not dialect.has_calls(block.messages[-1]):
+                block.messages.append(dialect.message("user", describe_discarded(block.discarded)))
         if not window:
             return Conversation([each for block in blocks for each in block.messages], reader.state, None)
         by_position = defaultdict[int, list[Json]](list)
         for block in blocks:
             by_position[block.position or window.first_position] += block.messages
         await window.load(by_position, since=reader.since)
-        return Conversation(window.arrange(by_position), reader.state, window.source)
+        return Conversation(window.arrange(by_position, notes=notes), reader.state, window.source)
+
+    async def _check_files(self, reader: _LogReader) -> None:
+        """Find out whether the last turn's files were discarded, and store that for later turns."""
+        turns = [(turn_id, turn) for turn_id, turn in reader.turns.items() if turn]
+        if not turns:
+            return
+        turn_id, turn = turns[-1]
+        if not turn.unsaved or turn.discarded or self.adapter.step_name:
+            return
+        find = partial(find_discarded, self.adapter.ctx, turn.unsaved)
+        turn.discarded = await self.adapter.read(f"discarded files of {turn_id}", find)
+        if turn.discarded:
+            await self.write("note discarded files", turn_id, lambda: {"turn": turn_id, "discarded": turn.discarded})
 
     async def _recent_entries(self, window: ThreadWindow[Json]) -> list[Json]:
         """Return the end of the log, with the history's turns and the latest state that is not superseded."""
@@ -308,6 +333,10 @@ class TurnLog:
     has_ended: bool = False
     entries: int = 0
     saved_state: Json = field(default_factory=dict)
+    unsaved: UnsavedFiles = field(default_factory=dict)
+    """The uncommitted files of a workspace that is open around the run, as the log has them."""
+    discarded: list[str] = field(default_factory=list)
+    """The paths in `unsaved` whose changes a later turn did not find."""
 
     @property
     def is_unanswered(self) -> bool:
@@ -335,19 +364,32 @@ class TurnLog:
                 entry["position"] = self.log.adapter.turn_position
                 if self.base is not None:
                     entry["base"] = self.base
-        self.id = await self.log.write("save messages", self.id or self.prompt_digest, lambda: entry)
+        self.id = await self.log.write("save messages", self.id or self.prompt_digest, lambda: entry | self._files())
         self.messages = list(messages)
         self.results = {}
 
     async def report(self, results: Json, events: Events = ()) -> None:
         """Store the results of tool calls, by call id, in a step of their own."""
         entry = self._entry({"results": results})
-        await self.log.write("save tool results", [self.id, list(results)], lambda: entry, events=events)
+        await self.log.write(
+            "save tool results", [self.id, list(results)], lambda: entry | self._files(), events=events
+        )
         self.results |= results
 
     def prepare(self, results: Json) -> Awaitable[Appends]:
         """Return the log entries that a tool's own step must append to store these results."""
         return self.log.prepare(self._entry({"results": results}))
+
+    def with_files(self, appends: Appends) -> Appends:
+        """Add the unsaved files to what `prepare` has returned. They are known only once the tool has ended."""
+        files = self._files() if appends else None
+        return {self.log.key: [*appends[self.log.key], {"turn": self.id, **files}]} if files else appends
+
+    def _files(self) -> Json:
+        """Return the field "files" for the next entry, unless the log has its value already."""
+        stored = self.unsaved
+        self.unsaved = unsaved_files(self.log.adapter.ctx)
+        return {} if self.unsaved == stored else {"files": self.unsaved}
 
     def load(self, entry: Json) -> None:
         """Apply the turn's next log entry."""
@@ -358,6 +400,8 @@ class TurnLog:
             return part | {self.log.form.content_field: self.results.get(call_id, OUTCOME_UNKNOWN)}
 
         self.entries += 1
+        self.unsaved = entry.get("files", self.unsaved)
+        self.discarded = entry.get("discarded", self.discarded)
         self.results |= entry.get("results", {})
         if "add" in entry:
             self.messages[entry["at"] :] = [self.log.form.edit_results(each, with_content) for each in entry["add"]]

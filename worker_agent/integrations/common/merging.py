@@ -48,8 +48,8 @@ class TurnMerger[M]:
         self._held_back: list[Json] = []
         """The chat messages that wait for those answers."""
 
-    def merge(self, turn: Turn, stored: list[M]) -> list[M]:
-        """Return the messages that the model reads for the next turn, given the framework's messages of it."""
+    def merge(self, turn: Turn, stored: list[M], notes: list[str]) -> list[M]:
+        """Return the messages that the model reads for the next turn, given the framework's messages and notes."""
         selected, added = self._select(turn, stored)
         kept = self._without_old_files(turn, selected)
         answered_ids = self._dialect.results(kept).keys()
@@ -58,6 +58,7 @@ class TurnMerger[M]:
         self._used_call_ids.update(answered_ids)
         repair_calls(added, self._used_call_ids)
         self._held_back += [_with_plain_reply(message) for message in added]
+        self._held_back += [{"role": "user", "content": note} for note in notes]
 
         if kept:  # A turn without stored messages answers no call, so the open ones stay open.
             has_unanswered_calls = not turn.unknown_calls.issubset(answered_ids)

@@ -67,11 +67,16 @@ DIALECT = Dialect[BaseMessage](
 
 
 def arrange(
-    window: ThreadWindow[BaseMessage], thread: ThreadIndex, checkpoint: Row | None, channels: Mapping[str, Any]
+    window: ThreadWindow[BaseMessage],
+    thread: ThreadIndex,
+    checkpoint: Row | None,
+    channels: Mapping[str, Any],
+    *,
+    notes: Mapping[int, str],
 ) -> set[str]:
     """Replace the messages loaded from `checkpoint` with those that the thread's history keeps.
 
-    Return the names of the channels that have changed.
+    Return the names of the channels that have changed. `notes` are for `ThreadWindow.arrange`.
     """
     channel = channels.get("messages")
     if not isinstance(channel, BinaryOperatorAggregate | DeltaChannel | TranscriptChannel):
@@ -87,9 +92,9 @@ def arrange(
     else:
         stored = {}
     # Turns that were left out are gone from the state. So the note stays, until another summary covers them.
-    notes = [each.content for each in old if each.response_metadata.get(TURN_KEY) == NO_TURN]
-    is_cut = LEFT_OUT in notes and window.history.summary in ("", *notes)
-    new = [*system, *window.arrange(stored, is_cut=is_cut)]
+    rebuilt = [each.content for each in old if each.response_metadata.get(TURN_KEY) == NO_TURN]
+    is_cut = LEFT_OUT in rebuilt and window.history.summary in ("", *rebuilt)
+    new = [*system, *window.arrange(stored, notes=notes, is_cut=is_cut)]
     if not old and not new:
         return set()
     for message in new:

@@ -120,6 +120,19 @@ def content_digest(entry: FileEntry | None) -> str:
     return chunk_hash(repr([entry.kind, entry.target, *entry.chunks]).encode())
 
 
+def earlier_contents(new: Manifest, olds: Iterable[Manifest], *, paths_max: int) -> dict[str, list[str]]:
+    """Return the shallowest paths whose contents differ in older versions, each with their `content_digest`s there."""
+    found: dict[str, list[str]] = {}
+    for old in olds:
+        for path in changed_paths(old.entries, new.entries):
+            digest = content_digest(old.entries.get(path))
+            if digest != content_digest(new.entries.get(path)):
+                found.setdefault(path, []).append(digest)
+    # A name that is no UTF-8 could not be stored.
+    paths = sorted(filter(str.isprintable, found), key=lambda path: (path.count("/"), path))
+    return {path: found[path] for path in paths[:paths_max]}
+
+
 def find_conflict(ours: Mapping[str, FileEntry | None], theirs: Mapping[str, FileEntry | None]) -> str | None:
     """Return a path at which two sets of changes cannot both be made. None stands for a removal."""
     for first, second in ((ours, theirs), (theirs, ours)):

@@ -29,12 +29,17 @@ from worker_agent.runtime.replay.entries.file_writers import Writer, Writers, cu
 from worker_agent.runtime.replay.entries.identity import PATH_STAND_IN, digest
 from worker_agent.runtime.replay.work import current_work
 
+UnsavedFiles = dict[str, list[str]]
+"""Some paths with uncommitted changes, each with the digests of the contents that it would have without them."""
+
 
 class Recorder(Protocol):
     """The interface of an open workspace, through which the file changes of steps are stored and replayed."""
 
     origin: str
     writers: Writers
+    unsaved: UnsavedFiles
+    """As of the last snapshot."""
 
     async def snapshot(self) -> str:
         """Store the files, and return their version."""
@@ -73,6 +78,15 @@ class StepFiles:
     def is_recording(self) -> bool:
         """Whether a workspace is open."""
         return self._recorder is not None
+
+    @property
+    def unsaved(self) -> UnsavedFiles:
+        """The uncommitted changes in the open workspace, if any, as of the last step's start or end."""
+        return self._recorder.unsaved if self._recorder else {}
+
+    async def current_version(self) -> str | None:
+        """Store the files of the open workspace, and return their version. Return None if none is open."""
+        return await self._snapshot(self._recorder) if self._recorder else None
 
     @contextmanager
     def recording(self, recorder: Recorder, path: str) -> Iterator[None]:
@@ -122,11 +136,11 @@ class StepFiles:
             yield
 
     async def changes_of_part(self, path: str) -> list[FileChanges]:
-        """Return the changes of a part that has succeeded. For any other `path`, return those of all such parts."""
+        """Return the changes of a part that has succeeded. See `Adapter.changed_files` for any other `path`."""
         recorder = self._recorder
         if recorder is None:
             return []
-        writer = recorder.writers.find(_key(path))
+        writer = recorder.writers.find(_key(path)) if path else current_writer.get()
         return await self._record(recorder, [writer] if writer else recorder.writers.succeeded(), replayed_around=())
 
     def settle(self, path: str) -> None:
