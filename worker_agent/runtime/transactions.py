@@ -36,6 +36,7 @@ from worker_agent.runtime.replay.state.stored import (
     encode_transaction,
     entry_name,
 )
+from worker_agent.runtime.replay.work import report_action
 from worker_agent.runtime.replay.writer import INLINE_CHARS_MAX
 from worker_agent.runtime.values.blobs import TaskBlobs, store_changes
 from worker_agent.runtime.values.payloads import ResultType
@@ -64,6 +65,7 @@ async def make_change(
         await change()
         return
     replay.refuse_in_transaction(f"calls {call} in a cache loader")
+    report_action(call)
     path = outer.next_path(digest([call, key]))
     scope = CallScope(owner=current_caller(), parent=outer, name=call, path=path)
     await replay.commits.until_answered()

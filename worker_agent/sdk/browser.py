@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, get_args
 from coordinator.common.config.sdk import ResourceType
 from coordinator.common.model.errors import InvalidRequest
 from worker_agent.runtime.blocking import BlockingView
+from worker_agent.runtime.replay.work import report_action
 
 if TYPE_CHECKING:
     from playwright.async_api import Page
@@ -67,6 +68,7 @@ class Browser:
 
     @asynccontextmanager
     async def _page(self, block: Collection[ResourceType]) -> AsyncIterator[Page]:
+        report_action("ctx.browser.page")
         depth = _pages_held.get()
         with self._hold():  # A replay could not restore the page.
             async with self._pool.page(self._owner, block, self._charge, depth=depth) as page:

@@ -21,6 +21,7 @@ from worker_agent.errors import NotConnected, Outage, PermanentError
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.connections.store import ConnectionStore
 from worker_agent.runtime.replay.entries.identity import CallIdentity, digest
+from worker_agent.runtime.replay.work import report_action
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.values.payloads import ResultType
 from worker_agent.sdk.threads import UserApprovals
@@ -160,6 +161,7 @@ class UserConnection:
                 f"the token of connection {self._declared.name!r} was read outside a step, where a replay could get "
                 "another; call access_token in the function that uses it, and run that with `await ctx.step(...)`"
             )
+        report_action(f"connection {self._declared.name}: access_token")
         grant = await self._valid_grant(rejected)
         return grant.access_token
 

@@ -14,6 +14,7 @@ from coordinator.common.runtime.shielding import shield
 from worker_agent.common.sandbox.client import Child
 from worker_agent.common.sandbox.client import SandboxEnded as SandboxEnded
 from worker_agent.runtime.blocking import BlockingView, blocking
+from worker_agent.runtime.replay.work import report_action
 from worker_agent.runtime.unawaited import must_be_awaited
 from worker_agent.runtime.workspace import beneath
 from worker_agent.runtime.workspace.beneath import FileInfo
@@ -85,6 +86,7 @@ class Workspace:
                 result = await workspace.run(["python3", "report.py"], timeout_s=60)
             ```
         """
+        report_action("workspace.run")
         data = _to_bytes(stdin)
         with self._programs.writers.changing():
             child = await self._programs.start(command, env or {}, os.fspath(cwd))
@@ -123,6 +125,7 @@ class Workspace:
             env: Variables to add. It inherits none from the handler.
             cwd: Its working directory.
         """
+        report_action("workspace.spawn")
         self._programs.writers.is_opaque = True  # Any step may talk to it.
         child = await self._programs.start(command, env or {}, os.fspath(cwd))
         self._programs.log_errors(child, command[0])
@@ -186,6 +189,7 @@ class Process:
         Args:
             data: Text is written as UTF-8.
         """
+        report_action("process.write")
         if self._child.stdin.is_closing():
             raise BrokenPipeError("the program's standard input is closed")
         self._child.stdin.write(_to_bytes(data))

@@ -32,12 +32,12 @@ class NodeRun:
         is_repeatable = may_repeat(task.config.get("metadata"))
         has_yes = any(is_yes(run, answer, self._id_of(index)) for index, answer in enumerate(self._answers))
         self.permit = Permit(run, task.id) if has_yes and not is_repeatable and not run.is_probe else None
-        is_called = task.path[-1] is True
+        self._is_called = task.path[-1] is True
         self._is_repeatable = is_repeatable
         self._asker = Asker(
             run,
             f"node {task.name!r}",
-            kind="task" if is_called else "node",
+            kind="task" if self._is_called else "node",
             settings=settings,
             answer_count=len(self._answers),
             id_of=self._id_of,
@@ -78,6 +78,8 @@ class NodeRun:
             raise self._run.refusal
         self._run.denials.end_stuck_turn()
         repeat_if_unanswered(self._run, self._task.id)
+        # A finished @task does not start again, so only its id tells it from a later call of the same function.
+        self._asker.report_start(self._task.name, call_id=self._task.id if self._is_called else "")
 
     async def _take_answers(self) -> None:
         """Record what the node's answers allow. Raises OutcomeUnknown if it has started with its yes before."""

@@ -72,8 +72,21 @@ class EffectWatcher(Protocol):
     def on_single_run_step(self) -> None:
         """Note that the code calls a step with `at_most_once`, which may then run or be replayed."""
 
+    def before_action(self, name: str, *, is_counted: bool) -> None:
+        """Note that the code is about to do what cannot be taken back. Raise to stop it.
+
+        `is_counted` is set if the code makes the same number of these calls whenever it takes the same way.
+        """
+
 
 effect_watcher: ContextVar[EffectWatcher | None] = ContextVar("effect_watcher", default=None)
+
+
+def report_action(name: str, *, is_counted: bool = False) -> None:
+    """Call `EffectWatcher.before_action`, if the current code has a watcher."""
+    watcher = effect_watcher.get()
+    if watcher:
+        watcher.before_action(name, is_counted=is_counted)
 
 
 def report_journaled_call() -> None:

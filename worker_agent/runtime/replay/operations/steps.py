@@ -42,7 +42,7 @@ from worker_agent.runtime.replay.pending import Pending
 from worker_agent.runtime.replay.scopes import CallScope, Scopes, digest_in_branch
 from worker_agent.runtime.replay.state.actions import is_action
 from worker_agent.runtime.replay.waits import Waits
-from worker_agent.runtime.replay.work import Work, before_effect, current_work, report_journaled_call
+from worker_agent.runtime.replay.work import Work, before_effect, current_work, report_action, report_journaled_call
 from worker_agent.runtime.replay.writer import JournalWriter
 from worker_agent.runtime.tracing import in_step_span, is_traced
 from worker_agent.runtime.values.field_changes import RenamedField
@@ -127,6 +127,8 @@ class Steps:
             self._scopes.refuse_in_transaction(f"calls step {identity.name!r}")
         elif acts and not self._matcher.covered_blocks:
             await self._commits.commit_before_action(has_effect=identity.role == "effect")
+        if acts and identity.role != "model":
+            report_action(identity.name, is_counted=bool(identity.function))
         if identity.digest_without:
             identity = identity._replace(digest=self._added_inputs.choose_digest(identity, outer))
         if identity.is_opaque:
