@@ -14,7 +14,6 @@ from weakref import WeakValueDictionary
 
 from coordinator.common.model.errors import InvalidRequest, QuotaTooSmall
 from coordinator.common.model.formatting import format_names
-from coordinator.common.model.unset_lists import LISTS_VERSION_MIN
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.fleet.tasks.losses import refuses_losses
@@ -300,8 +299,7 @@ class Runner:
                     self._check_leftovers(started_tasks, replay, owner)
                 if owner.calling_threads and replay.is_strict:
                     await refuse_running_threads(owner.calling_threads)
-                stores_unset = invocation.current_cluster_version >= LISTS_VERSION_MIN
-                text = handler.encode_result(result, stores_unset=stores_unset)
+                text = handler.encode_result(result, cluster_version=invocation.current_cluster_version)
             except InvalidRequest as error:
                 if replay.journal.finished_effects:
                     names = [repr(name) for name in replay.journal.finished_effects]

@@ -17,11 +17,12 @@ from pydantic.fields import FieldInfo
 
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.apps.threads.model import CALLER_MESSAGES
+from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 from coordinator.fleet.tasks.functions import Declaration, declare
 from coordinator.fleet.tasks.json_budget import OverBudget, current_json_budget
 from coordinator.fleet.tasks.payloads import to_json
-from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS, mark_unset, with_unset
+from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS, find_unset, mark_unset, with_unset
 from coordinator.fleet.tasks.unset_spacing import read_spacing
 from worker_agent.common.argument_cost import is_cheap
 from worker_agent.runtime.values.ambiguity import (
@@ -198,8 +199,8 @@ class Handler:
         unset = values.unset_fields or read_spacing(arguments)
         return dict(mark_unset(keywords, unset, json.loads(arguments))) if unset else keywords
 
-    def encode_result(self, result: object, *, stores_unset: bool = True) -> str:
-        """Return a result as JSON, joined with its unset fields if `stores_unset`.
+    def encode_result(self, result: object, *, cluster_version: int = CLUSTER_VERSION) -> str:
+        """Return a result as JSON, with its unset fields in the form of a cluster version.
 
         Raises:
             InvalidRequest: It has no JSON form, or a typed call would silently get another class.
@@ -210,7 +211,7 @@ class Handler:
                 check_round_trip(result, lambda: self._result_decoder()(text))
         except ValueError as error:
             raise InvalidRequest(f"cannot return the result of {self.definition.name}: {error}") from None
-        return with_unset(text, result) if stores_unset else text
+        return with_unset(text, find_unset(result), cluster_version)
 
     def bind(self, context: Context, arguments: dict[str, Any]) -> dict[str, Any]:
         """Add the context to decoded arguments, if the function takes it."""

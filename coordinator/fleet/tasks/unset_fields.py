@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from coordinator.common.model.unset_lists import MARK, join_unset, split_unset
+from coordinator.common.model.unset_lists import LISTS_VERSION_MIN, MARK, join_unset, split_unset
 from coordinator.fleet.tasks.model_fields import (
     SCALARS,
     field_keys,
@@ -33,7 +33,7 @@ from coordinator.fleet.tasks.model_fields import (
     item_key,
 )
 from coordinator.fleet.tasks.payloads import to_json
-from coordinator.fleet.tasks.unset_spacing import SPACED_KEY_END, read_spacing
+from coordinator.fleet.tasks.unset_spacing import SPACED_KEY_END, read_spacing, write_spacing
 
 UNSET_FIELDS = "$unset"
 """The key in a task's JSON arguments that lists the unset fields of their pydantic models."""
@@ -82,10 +82,13 @@ def add_to_arguments(text: str, unset: dict[str, Any]) -> str:
     return to_json(json.loads(text) | {UNSET_FIELDS: unset}) if unset else text
 
 
-def with_unset(text: str, value: object) -> str:
-    """Return the JSON `text` of a result or a state value, joined with the list of its unset fields."""
-    unset = find_unset(value)
-    return join_unset(text, to_json(unset)) if unset else text
+def with_unset(text: str, unset: dict[str, Any], cluster_version: int) -> str:
+    """Return the stored form of a result or a state value, from its JSON and its result of `find_unset`."""
+    if not unset:
+        return text
+    if cluster_version < LISTS_VERSION_MIN:
+        return write_spacing(text, unset)
+    return join_unset(text, to_json(unset))
 
 
 def load_with_unset(joined: str, decode: Callable[[str], Any] = json.loads) -> Any:

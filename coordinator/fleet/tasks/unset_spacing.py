@@ -1,6 +1,6 @@
-"""Read the unset fields of the results and state values that version 0.2.0 has stored. No I/O.
+"""The unset fields of results and state values as they are stored below cluster version 3. No I/O.
 
-That version put two spaces before the colon of an unset field's key, and none after it:
+An unset field's key has two spaces before its colon, and none after it:
 
     {"city":"Oslo","street"  :null}
 """
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
 from typing import Any
 
 SPACED_KEY_END = '"  :'
@@ -26,6 +27,29 @@ def read_spacing(text: str) -> dict[str, Any]:
     if SPACED_KEY_END not in text:
         return {}
     return _spaced_keys(json.loads(_STRING.sub(_move_spacing_into_key, text)))
+
+
+def write_spacing(text: str, unset: dict[str, Any]) -> str:
+    """Undo `read_spacing`, for compact JSON. A cluster needs this until its upgrade is complete."""
+    are_unset = _keys_in_order(json.loads(text), unset)
+
+    def space(match: re.Match[str]) -> str:
+        is_key = text.startswith(":", match.end())
+        return f"{match[0]}  " if is_key and next(are_unset) else match[0]
+
+    return _STRING.sub(space, text)
+
+
+def _keys_in_order(plain: Any, unset: object) -> Iterator[bool]:
+    """Yield for each key at any depth, in the order of the text, whether it is unset."""
+    listed = unset if isinstance(unset, dict) else {}
+    if isinstance(plain, list):
+        for index, each in enumerate(plain):
+            yield from _keys_in_order(each, listed.get(str(index)))
+    elif isinstance(plain, dict):
+        for key, each in plain.items():
+            yield listed.get(key) is True
+            yield from _keys_in_order(each, listed.get(key))
 
 
 def without_spacing(text: str) -> str:

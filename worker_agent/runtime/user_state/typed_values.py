@@ -13,10 +13,10 @@ import msgspec
 from pydantic import PydanticUserError
 
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.unset_lists import LISTS_VERSION_MIN, join_unset, split_unset
+from coordinator.common.model.unset_lists import split_unset
 from coordinator.features.blobs.reference import check_value_size
 from coordinator.fleet.tasks.payloads import to_json
-from coordinator.fleet.tasks.unset_fields import find_unset, load_with_unset
+from coordinator.fleet.tasks.unset_fields import find_unset, load_with_unset, with_unset
 from worker_agent.common.protocol.requests import Invocation
 from worker_agent.errors import NonDeterministic
 from worker_agent.runtime.replay.calls import Replay
@@ -30,7 +30,7 @@ class TypedValues:
     """Decodes and encodes one attempt's state values, and remembers the leftover fields in between."""
 
     def __init__(self, invocation: Invocation, replay: Replay) -> None:
-        self._stores_unset = invocation.current_cluster_version >= LISTS_VERSION_MIN
+        self._cluster_version = invocation.current_cluster_version
         self._replay = replay
         self._may_pause = invocation.is_strict
         """A task from before the upgrade keeps leftover fields too, but goes on after a rename."""
@@ -87,7 +87,7 @@ class TypedValues:
                 self._replay.fail(NonDeterministic(error.difference, detail=f"state key {key!r}"))
             text = to_json(plain)
             check_value_size(len(text.encode()), f"the value of state key {key!r}")
-        return join_unset(text, to_json(unset)) if unset and self._stores_unset else text
+        return with_unset(text, unset, self._cluster_version)
 
     def forget(self, key: str) -> None:
         """Drop the leftover fields of a key that has been deleted."""

@@ -348,15 +348,24 @@ def test_a_caller_cannot_write_what_looks_like_a_list() -> None:
         writes.check_write(WriteRequest(user="ann", mutations=[mutation]))
 
 
-async def test_no_list_is_stored_until_every_worker_can_read_it() -> None:
+async def test_the_old_form_is_stored_until_every_worker_can_read_a_list() -> None:
     async def handler(ctx: Context) -> Address:
         await ctx.state.put("home", Address(city="Oslo"))
         return Address(city="Oslo")
 
     async with from_before_upgrade(serve(handler)) as tester:
         _, row = tester._find(await tester.start("task", user="ann"))
-        assert not row.task.unset_fields
-        assert tester._cluster.shard.rows["ann"]["home"].value.decode() == without_spacing(SPACED)
+        assert (row.task.result, row.task.unset_fields) == (SPACED, "")
+        assert tester._cluster.shard.rows["ann"]["home"].value.decode() == SPACED
+
+
+def test_the_old_form_keeps_the_same_fields_at_any_depth() -> None:
+    """A string may look like a key."""
+    patches = [Patch(name='"tax":0,\\":'), *PATCHES]
+    text = payloads.to_json(patches)
+    spaced = with_unset(text, find_unset(patches), cluster_version=2)
+    assert without_spacing(spaced) == text
+    assert given(load_with_unset(spaced, task_result_decoder("extract", list[Patch | Removal]))) == given(patches)
 
 
 @pytest.mark.parametrize("count", [2, 600], ids=["inline", "blobs"])
@@ -439,7 +448,7 @@ def test_a_signal_with_an_unusable_list_is_refused(unset: str) -> None:
 
 
 def test_assigning_to_plain_json_sets_a_field() -> None:
-    plain = load_with_unset(with_unset('{"city":null,"street":null}', Address()))
+    plain = load_with_unset(with_unset('{"city":null,"street":null}', find_unset(Address()), 3))
     plain["city"] = None
     assert find_unset(plain) == {"street": True}
     assert find_unset(plain | {"street": None}) == {}
