@@ -97,8 +97,9 @@ class AiSdk extends Client {
       transport: new ai.DefaultChatTransport({ api: this.api, headers: this.headers, fetch: this.fetch, body: () => this.page }),
       sendAutomaticallyWhen: (chat) =>
         ai.lastAssistantMessageIsCompleteWithApprovalResponses(chat) || ai.lastAssistantMessageIsCompleteWithToolCalls(chat),
-      onToolCall: ({ toolCall: { toolName, toolCallId } }) => {
+      onToolCall: ({ toolCall: { toolName, toolCallId, providerMetadata } }) => {
         if (toolName !== "paint") throw new Error("the client was asked to run the agent's tool");
+        if (!providerMetadata?.fleet?.callKey) throw new Error("the call has no key");
         this.chat.addToolOutput({ toolCallId, output: "painted" });
       },
       onFinish: ({ finishReason, message }) => {

@@ -65,7 +65,11 @@ def check(tab: Tab, *expected: str) -> None:
     assert tab.transcript() == list(expected)
     (fresh := tab.another()).do("reload")
     assert fresh.transcript() == list(expected)
-    assert fresh.state["messages"] == tab.state["messages"]
+    shown = tab.state["messages"]
+    for message in shown:
+        for part in message.get("parts", ()):
+            part.pop("callProviderMetadata", None)  # Only a page that was offered a call has its key.
+    assert fresh.state["messages"] == shown
     EVENTS.validate_python(tab.state["events"] + fresh.state["events"])
 
 
