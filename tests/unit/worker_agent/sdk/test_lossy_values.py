@@ -309,7 +309,7 @@ async def test_a_model_that_an_earlier_version_has_put_is_no_conflict(
 
     async with AppTester(app) as tester:
         with monkeypatch.context() as old_version:
-            old_version.setattr(typed_values, "join_unset", lambda *_: text)
+            old_version.setattr(typed_values, "with_unset", lambda *_: text)
             task_id = await tester.start(move, user="ann")
         await tester.signal(task_id, "moved")
         await tester.result(task_id)
