@@ -8,6 +8,7 @@ A thread is reported only if it has called a model.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import threading
 import time
@@ -44,6 +45,16 @@ def describe_leftovers(tasks: Iterable[asyncio.Task[Any]]) -> list[str]:
     running = [task for task in tasks if not task.done() and not task.cancelling()]
     messages = {_describe(task.get_coro()) for task in running}
     return sorted(filter(None, messages))
+
+
+def find_given_up(tasks: Iterable[asyncio.Task[Any]]) -> set[asyncio.Task[Any]]:
+    """Return the tasks that `asyncio.gather` has left running, because another one failed.
+
+    The handler has awaited those, and has chosen to go on without them.
+    """
+    started = [task for task in tasks if inspect.getcoroutinestate(task.get_coro()) != inspect.CORO_CREATED]
+    # With this attribute, `gather` marks the tasks to which its caller has no reference.
+    return {task for task in started if not getattr(task, "_log_destroy_pending", True)}
 
 
 def _describe(coroutine: Any) -> str:

@@ -25,7 +25,7 @@ from worker_agent.common.protocol.requests import Changes, Invocation, Runtime
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.errors import NonDeterministic, PermanentError, RetryAfter, Suspended, Throttled
 from worker_agent.handler.argument_trial import ArgumentDecoder
-from worker_agent.handler.leftovers import describe_leftovers, refuse_running_threads
+from worker_agent.handler.leftovers import describe_leftovers, find_given_up, refuse_running_threads
 from worker_agent.handler.model_clients import preload
 from worker_agent.runtime.app_code import handler_package
 from worker_agent.runtime.attachments import ChatMessages
@@ -257,8 +257,9 @@ class Runner:
                         on_start()
                         result = await invoke(handler.function, **arguments)
                 except Exception as error:
-                    if isinstance(error, UnreadableValue) and invocation.is_strict:
-                        replay.fail(error.as_pause())
+                    cause = deciding_error(error)
+                    if isinstance(cause, UnreadableValue) and invocation.is_strict:
+                        replay.fail(cause.as_pause())
                     if replay.order.is_replaying and not _is_deliberate(error):
                         replay.check()  # The earlier attempts got further, so the code may have changed.
                         await replay.order.catch_up(
@@ -294,9 +295,9 @@ class Runner:
             replay.waits.close()
             replay.check()
             try:
-                replay.unstarted.refuse_any(started_tasks)
                 if started_tasks:  # Only now. After a failure or a suspension, the next attempt starts them again.
                     self._check_leftovers(started_tasks, replay, owner)
+                replay.unstarted.refuse_any(started_tasks)
                 if owner.calling_threads and replay.is_strict:
                     await refuse_running_threads(owner.calling_threads)
                 text = handler.encode_result(result, cluster_version=invocation.current_cluster_version)
@@ -315,7 +316,10 @@ class Runner:
 
         It must not have called a model, or this task may have paid for other users.
         """
-        own = describe_leftovers([*replay.branches.tasks, *(owner.calling_tasks & started_tasks)])
+        given_up = find_given_up(replay.branches.tasks)
+        if given_up:
+            replay.unstarted.excuse()
+        own = describe_leftovers((replay.branches.tasks | (owner.calling_tasks & started_tasks)) - given_up)
         if own and replay.is_strict:
             raise InvalidRequest(own[0])
         for message in describe_leftovers(started_tasks):

@@ -53,6 +53,15 @@ class UnstartedCalls:
         if forgotten:
             raise self._explain(forgotten)
 
+    def excuse(self) -> None:
+        """Forget the calls that are still held. An asyncio task that was stopped may have been about to await them."""
+        self.origins = {coroutine: self.origins[coroutine] for coroutine in self.dropped}
+
+    def excuse_if_cancelled(self, task: asyncio.Task[Any]) -> None:
+        """Call `excuse` if a finished asyncio task was cancelled."""
+        if task.cancelled():
+            self.excuse()
+
     def close_dropped(self) -> None:
         """Keep Python from warning about the calls that an exception has dropped on its way out of the handler."""
         for coroutine in self.dropped:

@@ -227,6 +227,7 @@ class TaskSubmission(_message.Message):
     HAS_PROXY_KEY_FIELD_NUMBER: _builtins.int
     KEPT_KEY_FIELD_NUMBER: _builtins.int
     FILES_DIGEST_FIELD_NUMBER: _builtins.int
+    CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The task or pipeline."""
     arguments: _builtins.str
@@ -293,6 +294,10 @@ class TaskSubmission(_message.Message):
     """Optional: the XXH3-128 of the contents of the message's uploaded files, in order. A repeat uploads them again, so
     without it, the idempotency key is compared only with their names, types and sizes.
     """
+    cluster_version: _builtins.int
+    """The `cluster_version` of the task whose work it continues, if that is lower than the cluster's. The new task keeps
+    those rules. Only the cluster may set it.
+    """
     @_builtins.property
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """W3C trace context: traceparent, tracestate and baggage."""
@@ -353,13 +358,19 @@ class TaskSubmission(_message.Message):
         has_proxy_key: _builtins.bool = ...,
         kept_key: Global___KeptKey | None = ...,
         files_digest: _builtins.bytes = ...,
+        cluster_version: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "credential", b"credential", "generation", b"generation", "kept_key", b"kept_key", "message", b"message", "pipeline", b"pipeline", "rewind", b"rewind"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_cluster_version", b"_cluster_version", "_generation", b"_generation", "cluster_version", b"cluster_version", "credential", b"credential", "generation", b"generation", "kept_key", b"kept_key", "message", b"message", "pipeline", b"pipeline", "rewind", b"rewind"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_generation", b"_generation", "after_nonce", b"after_nonce", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "fails_over_budget", b"fails_over_budget", "files_digest", b"files_digest", "generation", b"generation", "has_proxy_key", b"has_proxy_key", "id", b"id", "idempotency_key", b"idempotency_key", "is_check", b"is_check", "is_committed", b"is_committed", "is_counted", b"is_counted", "is_interactive", b"is_interactive", "kept_key", b"kept_key", "message", b"message", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "remember_s", b"remember_s", "rewind", b"rewind", "schedule", b"schedule", "thread", b"thread", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cluster_version", b"_cluster_version", "_generation", b"_generation", "after_nonce", b"after_nonce", "arguments", b"arguments", "attempts_max", b"attempts_max", "caller_id", b"caller_id", "cluster_version", b"cluster_version", "credential", b"credential", "deadline_s", b"deadline_s", "delay_s", b"delay_s", "fails_over_budget", b"fails_over_budget", "files_digest", b"files_digest", "generation", b"generation", "has_proxy_key", b"has_proxy_key", "id", b"id", "idempotency_key", b"idempotency_key", "is_check", b"is_check", "is_committed", b"is_committed", "is_counted", b"is_counted", "is_interactive", b"is_interactive", "kept_key", b"kept_key", "message", b"message", "name", b"name", "nonce", b"nonce", "on_busy", b"on_busy", "parent_id", b"parent_id", "pipeline", b"pipeline", "priority", b"priority", "priority_max", b"priority_max", "remember_s", b"remember_s", "rewind", b"rewind", "schedule", b"schedule", "thread", b"thread", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__cluster_version: _TypeAlias = _typing.Literal["cluster_version"]  # noqa: Y015
+    _WhichOneofArgType__cluster_version: _TypeAlias = _typing.Literal["_cluster_version", b"_cluster_version"]  # noqa: Y015
     _WhichOneofReturnType__generation: _TypeAlias = _typing.Literal["generation"]  # noqa: Y015
     _WhichOneofArgType__generation: _TypeAlias = _typing.Literal["_generation", b"_generation"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__cluster_version) -> _WhichOneofReturnType__cluster_version | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__generation) -> _WhichOneofReturnType__generation | None: ...
 
 Global___TaskSubmission: _TypeAlias = TaskSubmission  # noqa: Y015

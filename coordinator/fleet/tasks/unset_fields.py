@@ -4,7 +4,7 @@ The JSON itself keeps every field, because its reader may take it as a dictionar
 The unset ones are listed beside it by their keys, in the form of pydantic's `exclude`: `{"patch": {"email": true}}`.
 
     The list of     is in
-    arguments       their key `UNSET_FIELDS`
+    arguments       their key `UNSET_FIELDS`; see arguments.py
     a step's result its shape; see worker_agent/runtime/values/shapes.py
     a task's result the task's record
     a signal        a field of the signal
@@ -138,7 +138,7 @@ def mark_unset(value: Any, unset: object, plain: Any = None) -> Any:
     if not isinstance(unset, dict) or not unset:
         return value
     if is_root_model(value):
-        # The lists of 0.2.0 have a level for the root.
+        # The lists of arguments, and those of 0.2.0, have a level for the root.
         is_nested = unset.keys() == {"root"} and "root" not in inner_values(value.root)
         vars(value)["root"] = mark_unset(value.root, unset["root"] if is_nested else unset, plain)
         return value

@@ -17,6 +17,7 @@ x-fleet: &fleet
   configs: [cluster.toml]
   environment: &environment
     CLUSTER_CONFIG: /cluster.toml
+    CLUSTER__WORKER__GATEWAY_TLS: ${GATEWAY_TLS:?set it in .env, to true for a new stack, or to false for one that has run without it}
   depends_on: &after-init
     init: {condition: service_completed_successfully}
 

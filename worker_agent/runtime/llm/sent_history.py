@@ -6,7 +6,7 @@ Invariant: the summary gives a model a message only if the turn's prompt to that
 message are exempt, provided that no other is withheld, so that the app masks nothing:
 
 1. Replies, because a handler may show the user other words than the model wrote.
-2. The turns that the prompt lacks because the history was too long.
+2. The turns that the prompt lacks because the history was too long, or because the app sends only the latest.
 """
 
 from __future__ import annotations
@@ -64,6 +64,7 @@ class Prompt:
 
     def __init__(self, messages: Sequence[Mapping[str, Any]]) -> None:
         texts = [part_text(part) for message in messages for part in content_parts(message)]
+        self.user_messages = sum(message.get("role") == "user" for message in messages)
         self._texts = set(texts)
         whole = "\n".join(texts)
         self._dense = _without_spaces(whole)
@@ -118,14 +119,14 @@ def compare(prompt: Prompt, turns: Sequence[Turn], *, file_texts: Mapping[str, s
 
 
 def _first_with_room(prompt: Prompt, turns: Sequence[Turn]) -> int:
-    """Return the position of the first turn that was not left out for lack of room, or 0 if there is no turn."""
+    """Return the position of the first turn that the prompt was meant to have, or 0 if there is no turn."""
     first = turns[0].position if turns else 0
-    if not prompt.has(LEFT_OUT):
-        return first
-    # An adapter or `Fitting` may have left out more than the history has.
-    for turn in turns:
+    for index, turn in enumerate(turns):
         if any(event.type == "user" and event.text and prompt.has(event.text) for event in turn.events):
-            return turn.position
+            # A masked message would still be in the prompt. The one beyond these turns is the asking turn's own.
+            later_messages = sum(event.type == "user" for each in turns[index:] for event in each.events)
+            is_trimmed = prompt.user_messages <= later_messages + 1
+            return turn.position if is_trimmed or prompt.has(LEFT_OUT) else first
     return first
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from worker_agent.runtime.invoke import current_caller
+from worker_agent.runtime.unawaited import unstarted_calls
 
 started_tasks: ContextVar[set[asyncio.Task[Any]] | None] = ContextVar("started_tasks", default=None)
 """Collects the asyncio tasks that a handler starts. It is None in a step, where a client may start a shared one."""
@@ -28,6 +29,9 @@ def create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any)
             if tasks is not None:
                 tasks.add(task)
                 task.add_done_callback(tasks.discard)
+        unstarted = unstarted_calls.get()
+        if unstarted and unstarted.origins:  # The task may have been given one, as in `limited(ctx.step(...))`.
+            task.add_done_callback(unstarted.excuse_if_cancelled)
     return task
 
 

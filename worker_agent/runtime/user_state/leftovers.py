@@ -5,10 +5,13 @@ origin that it stands for. That is the first of these:
 
 1. The same object, or a `model_copy` of it, wherever it is now.
 2. An origin with equal fields, preferably at the same place.
-3. The origin at the same place. In a list they must also share a value that no other item had, such as an id.
+3. The origin at the same place, for the whole value and for a dictionary such as that of `model_dump`. In a list they
+   must also share a value that no other item had, such as an id. A dataclass, whose copy cannot be recognized, must
+   share such a string.
 
-An origin that nothing stands for has been deleted, with all its fields. But if a new object shares such a value with
-one elsewhere, nobody can tell whether it was rebuilt and moved. Either guess could be wrong, so `restore` raises.
+Any other object is new. An origin that nothing stands for has been deleted or replaced, with all its fields. But if a
+new object shares such a value with it, nobody can tell whether it was only rebuilt. Either guess could be wrong, so
+`restore` raises.
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ class UnclearOrigin(Exception):
 
     def __init__(self, kind: str) -> None:
         self.difference = Difference(
-            summary=f"the handler may have rebuilt and moved a stored {kind}, which has fields that the code lacks",
+            summary=f"the handler may have rebuilt a stored {kind}, which has fields that the code lacks",
             advice="change the object in place, declare those fields again, or name them in __removed_fields__",
         )
 
@@ -170,11 +173,19 @@ class _Pairing:
     def pair_by_place(self) -> None:
         for node in self._unpaired():  # Outer objects come first, and a place is relative to them.
             origin = self._at_place_of(node.path)
-            if origin is None or not self._is_free_for(node, origin):
-                continue
-            is_list_item = bool(node.path) and isinstance(node.path[-1], int)
-            if not is_list_item or not self._identifying(origin).isdisjoint(self._digests[node.path].items()):
+            if origin and self._is_free_for(node, origin) and self._stands_for(node, origin):
                 self.pair(node, origin)
+
+    def _stands_for(self, node: _Node, origin: Origin) -> bool:
+        """Return whether an object that differs from the origin at its place is a new version of it."""
+        if not node.path:
+            return True
+        if is_model(node.value):
+            return False
+        shared = self._identifying(origin).intersection(self._digests[node.path].items())
+        if node.kind:  # An equal number may be only a quantity.
+            return any(isinstance(node.fields[key], str) for key, _ in shared)
+        return bool(shared) or not isinstance(node.path[-1], int)
 
     def check_unpaired(self) -> None:
         # The paths of the origins that would take leftover fields with them, their own or those of an inner one.
@@ -209,6 +220,15 @@ class _Pairing:
         """Return the fields whose values no other object of its class has had."""
         fields = origin.digests.items()
         return {each for each in fields if self._counts[origin.kind, *each] == 1 and each[1] not in _COMMON_VALUES}
+
+
+def find_unwritten_keys(value: Any) -> Iterator[Leftover]:
+    """Yield the undeclared keys of the `TypedDict`s inside models. A model reads them, but its JSON lacks them."""
+    for node in _nodes(value, _plain(value)):
+        if isinstance(node.value, dict):
+            keys = [key for key in node.value if isinstance(key, str) and key not in node.fields]
+            if keys:
+                yield Leftover(node.value, "dictionary", _plain(node.value), keys, missing=[])
 
 
 def _nodes(value: Any, plain: Any, path: Path = ()) -> Iterator[_Node]:

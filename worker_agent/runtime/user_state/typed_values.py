@@ -21,9 +21,9 @@ from worker_agent.common.protocol.requests import Invocation
 from worker_agent.errors import NonDeterministic
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.entries.identity import digest
-from worker_agent.runtime.user_state.leftovers import Origin, TypedRead, UnclearOrigin
+from worker_agent.runtime.user_state.leftovers import Origin, TypedRead, UnclearOrigin, find_unwritten_keys
 from worker_agent.runtime.values.field_changes import RenamedField, UnreadableValue, find_leftovers
-from worker_agent.runtime.values.payloads import decoder, find_rename, first_problem, reads_classes
+from worker_agent.runtime.values.payloads import decoder, find_rename, first_problem, reads_classes, reads_typed_dicts
 
 
 class TypedValues:
@@ -37,8 +37,13 @@ class TypedValues:
         self._reads: dict[str, dict[str, TypedRead | None]] = {}
         """By key and type, the last read, or None if it had no leftover fields."""
         self._deleted: set[str] = set()
-        self.seen_whole: set[str] = set()
-        """The keys that were last read without a type. A dictionary for one of them is written as it is."""
+        self._whole: dict[str, object] = {}
+        """By key, the last value that was read without a type after a typed read. It is written as it is."""
+
+    def note_whole(self, key: str, value: object) -> None:
+        """Take note of a value that was read without a type. A field that the handler removes from it stays removed."""
+        if key in self._reads:
+            self._whole[key] = value
 
     def decode(self, key: str, joined: str, hint: Any) -> Any:
         """Return a key's value as a type. Raises InvalidRequest, or pauses the task."""
@@ -46,6 +51,8 @@ class TypedValues:
         if not reads_classes(hint):
             return value
         leftovers = list(find_leftovers(value, load_with_unset(joined)))
+        if reads_typed_dicts(hint):
+            leftovers += find_unwritten_keys(value)
         if self._may_pause:
             try:
                 for each in leftovers:
@@ -54,7 +61,6 @@ class TypedValues:
                 self._replay.fail(NonDeterministic(error.difference, detail=f"state key {key!r}"))
         read = TypedRead.of(value, leftovers) if leftovers else None
         self._reads.setdefault(key, {})[repr(hint)] = read
-        self.seen_whole.discard(key)
         self._record(key)
         return value
 
@@ -80,9 +86,10 @@ class TypedValues:
         reads = await self._reads_of(key) if self._reads or self._replay.journal.values else []
         if reads:
             plain = json.loads(text)
+            is_whole = value is self._whole.get(key)
             try:
                 for read in reads:
-                    read.restore(value, plain, unset, fills_dicts=key not in self.seen_whole, is_strict=self._may_pause)
+                    read.restore(value, plain, unset, fills_dicts=not is_whole, is_strict=self._may_pause)
             except UnclearOrigin as error:
                 self._replay.fail(NonDeterministic(error.difference, detail=f"state key {key!r}"))
             text = to_json(plain)

@@ -17,6 +17,7 @@ from collections import defaultdict, deque
 from collections.abc import Collection, Iterator, Mapping
 from copy import copy
 from functools import lru_cache
+from inspect import getattr_static
 from typing import Annotated, Any, NamedTuple, NotRequired, ReadOnly, Required, get_args, get_origin, get_type_hints
 
 import pydantic
@@ -131,7 +132,9 @@ def _declared(kind: Any) -> _Declared:
     validators = [*decorators.model_validators.values(), *decorators.field_validators.values()] if decorators else []
     infos = [each.info for each in validators]
     # A standard dataclass keeps its validators as they were defined.
-    infos += [getattr(each, "decorator_info", None) for base in kind.__mro__ for each in vars(base).values()]
+    # Statically, because pydantic builds a deferred class when its placeholders are asked for any attribute.
+    members = [each for base in kind.__mro__ for each in vars(base).values()]
+    infos += [getattr_static(each, "decorator_info", None) for each in members]
     has_converter = any(getattr(each, "mode", "") in ("before", "wrap") for each in infos) or any(
         isinstance(each, pydantic.BeforeValidator | pydantic.WrapValidator)
         for field in fields.values()

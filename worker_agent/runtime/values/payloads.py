@@ -92,11 +92,13 @@ def refuse_stringified(value: object, what: str) -> None:
             )
 
 
-def encode_arguments(name: str, arguments: Mapping[str, Any], bytes_max: int = VALUE_BYTES_MAX) -> str:
-    """Like `encode`, for the arguments of a task."""
+def encode_arguments(
+    name: str, arguments: Mapping[str, Any], bytes_max: int = VALUE_BYTES_MAX, *, is_strict: bool = True
+) -> str:
+    """Like `encode`, for the arguments of a task. See `arguments_to_json` for `is_strict`."""
     what = f"the arguments of {name!r}"
     try:
-        text = arguments_to_json(arguments)
+        text = arguments_to_json(arguments, is_strict=is_strict)
     except ValueError as error:
         raise InvalidRequest(f"cannot encode {what} as JSON: {error}") from None
     check_value_size(len(text.encode()), what, bytes_max)
@@ -168,6 +170,12 @@ def _result_decoder(hint: Any) -> Callable[[str], Any]:
 def reads_classes(hint: Any) -> bool:
     """Return whether a type has a model or a dataclass at any depth."""
     return has_classes(_schema(hint))
+
+
+@lru_cache(1024)
+def reads_typed_dicts(hint: Any) -> bool:
+    """Return whether a type has a `TypedDict` at any depth."""
+    return any(each["type"] == "typed-dict" for each in nodes(_schema(hint)))
 
 
 def find_rename(hint: Any, text: str) -> RenamedField | None:

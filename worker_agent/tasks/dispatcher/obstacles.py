@@ -55,7 +55,7 @@ def cause_of(task: Task) -> str:
 def public_cause_of(task: Task) -> str:
     """Return why a task is in an outage, for every role. The reason of an app's `Outage` is a payload."""
     fault = ended_attempts(task)[-1].provider_fault
-    return fault or f"task {task.name} has raised Outage, whose reason `clusterctl tasks show {task.id}` has"
+    return fault or f"task {task.name} has raised Outage (see `clusterctl tasks show {task.id}` for the reason)"
 
 
 class Obstacles:

@@ -93,6 +93,8 @@ class Caller(NamedTuple):
         """Raise Forbidden if a submission sets fields that only the cluster may set."""
         is_placed = submission.id or submission.parent_id or submission.caller_id or submission.HasField("pipeline")
         is_trusted = self.kind == "shard worker"
+        if submission.HasField("cluster_version"):
+            raise Forbidden("only the cluster may set cluster_version")
         if is_placed or submission.schedule or submission.is_committed or (submission.is_counted and not is_trusted):
             raise Forbidden(
                 "only the cluster may set id, parent_id, caller_id, pipeline, schedule, is_counted and is_committed"

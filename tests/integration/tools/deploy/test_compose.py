@@ -19,6 +19,7 @@ pytestmark = pytest.mark.timeout(3 * INSTALL_S)
 
 COMPOSE = CondaPackage("docker-compose", "5", "docker-compose", accepts_any_version=False)
 PASSWORDS = {f"{name}_PASSWORD": f"secret-{name}" for name in ("DB", "REDIS", "RABBITMQ", "GRAFANA")}
+REQUIRED = PASSWORDS | {"GATEWAY_TLS": "true"}
 AGENTS = ("agent1", "agent2", "agent3")
 STAGES = {"prometheus": "prometheus", "rabbitmq": "rabbitmq", "postgres": "postgres", "grafana": "idle"}
 """The stage of STAND_INS for each service whose image has an entry point."""
@@ -30,10 +31,10 @@ def resolve(variables: dict[str, str]) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("missing", PASSWORDS)
-def test_no_password_has_a_default(missing: str) -> None:
-    """Compose refuses the file and names the missing password."""
-    done = resolve(PASSWORDS | {missing: ""})
+@pytest.mark.parametrize("missing", REQUIRED)
+def test_no_password_or_scheme_has_a_default(missing: str) -> None:
+    """Compose refuses the file and names the missing variable."""
+    done = resolve(REQUIRED | {missing: ""})
     assert done.returncode
     assert missing in done.stderr
 
@@ -41,7 +42,7 @@ def test_no_password_has_a_default(missing: str) -> None:
 @pytest.mark.full
 def test_logs_are_bounded_and_only_agents_may_create_namespaces() -> None:
     """Also, only the port for HTTPS is open beyond loopback."""
-    for name, service in json.loads(resolve(PASSWORDS).stdout)["services"].items():
+    for name, service in json.loads(resolve(REQUIRED).stdout)["services"].items():
         assert service["logging"]["options"]["max-size"]
         assert any("seccomp" in each for each in service.get("security_opt", [])) == (name in AGENTS)
         assert all(port["target"] == 443 or port["host_ip"] == "127.0.0.1" for port in service.get("ports", []))
@@ -50,7 +51,7 @@ def test_logs_are_bounded_and_only_agents_may_create_namespaces() -> None:
 @pytest.fixture(scope="module")
 def host(network: Network) -> Host:
     """A machine on which the guide has started the stack."""
-    services, consul = json.loads(resolve(PASSWORDS).stdout)["services"], require_program(CONSUL)
+    services, consul = json.loads(resolve(REQUIRED).stdout)["services"], require_program(CONSUL)
     host = add_docker_host(network)
     (host.root / "srv/stand-ins").mkdir()
     (host.root / "srv/stand-ins/consul").write_bytes(consul.read_bytes())

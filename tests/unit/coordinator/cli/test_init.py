@@ -81,5 +81,5 @@ def test_the_variables_of_an_image_are_valid(dockerfile: str, monkeypatch: pytes
     config = load(COMPOSE_CONFIG)
     assert (config.placement.replicas, config.state.min_in_sync) == (3, 2)
     assert {worker.grpc_address for worker in config.workers} == {"0.0.0.0:7301"}
-    assert all(worker.gateway_tls for worker in config.workers)
+    assert all(worker.gateway_tls is None for worker in config.workers), "the stack's own .env chooses"
     assert "CLUSTER__WORKER__GATEWAY_TLS" not in os.environ, "it would change the scheme of an existing cluster"

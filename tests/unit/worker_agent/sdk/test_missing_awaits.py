@@ -251,3 +251,54 @@ async def test_a_plain_function_is_told_to_use_the_blocking_form(tool: Callable[
 
     with pytest.raises(InvalidRequest, match=r"in a plain function, write `ctx\.blocking\.state\."):
         await run(serve(handler))
+
+
+async def look_up(number: int) -> int:
+    if number == 0:
+        raise Crash
+    await asyncio.sleep(0.05)
+    return number
+
+
+async def limited(limit: asyncio.Semaphore, call: Any) -> Any:
+    async with limit:
+        await asyncio.sleep(0)
+        return await call
+
+
+@pytest.mark.filterwarnings("ignore::RuntimeWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("way", ["gather", "limited gather", "limited group"])
+async def test_a_handler_may_give_up_on_its_branches_after_one_has_failed(way: str) -> None:
+    """It has awaited them all."""
+
+    async def handler(ctx: Context) -> str:
+        limit = asyncio.Semaphore(1)
+        calls = (ctx.step("look up", look_up, number) for number in range(4))
+        try:
+            if way == "gather":
+                await asyncio.gather(*calls)
+            elif way == "limited gather":
+                await asyncio.gather(*(limited(limit, each) for each in calls))
+            else:
+                async with asyncio.TaskGroup() as group:
+                    for each in calls:
+                        group.create_task(limited(limit, each))
+        except Exception:
+            return await ctx.step("apologize", str, "sorry")
+        return "found"
+
+    tester = serve(handler, replay=False)
+    assert await run(tester) == "sorry"
+    await asyncio.sleep(0.1)
+    del tester
+    gc.collect()
+
+
+async def test_a_gather_that_is_not_awaited_fails_the_task() -> None:
+    async def handler(ctx: Context) -> None:
+        gathering.append(asyncio.gather(ctx.state.put("a", 1), return_exceptions=True))
+
+    gathering: list[Any] = []
+    with pytest.raises(InvalidRequest, match=r"still running ctx\.state\.put"):
+        await run(serve(handler))
+    await gathering[0]

@@ -1,5 +1,6 @@
 """A stored field is erased only on request, however the class that reads it has changed."""
 
+import asyncio
 import dataclasses
 import random
 from collections.abc import Callable
@@ -230,7 +231,6 @@ async def test_an_added_field_gets_its_default() -> None:
     "change",
     [
         lambda each: changed(each, count=2),
-        lambda each: type(each)(sku="a", count=2),
         lambda each: {"sku": each.sku, "count": 2},
     ],
 )
@@ -260,12 +260,23 @@ async def test_each_item_of_a_list_keeps_its_own_fields(kind: Any, seed: int) ->
         assert each.get("note") == (None if each["sku"] == "new" else f"about {each['sku']}")
 
 
+@pytest.mark.parametrize("kind", [Item, Line])
+async def test_the_whole_value_may_be_rebuilt(kind: Any) -> None:
+    assert await rewrite(item("a"), kind, lambda _: kind(sku="a", count=2)) == item("a", 2)
+
+
+@pytest.mark.parametrize("kind", [Item, Line])
+async def test_another_item_with_the_same_count_inherits_nothing(kind: Any) -> None:
+    with pytest.raises(NonDeterministic, match="may have rebuilt"):
+        await rewrite([item("pen")], list[kind], lambda _: [kind(sku="television", count=1)])
+
+
 async def test_another_item_at_the_same_index_gets_nothing() -> None:
     assert await rewrite([item("a")], list[Line], lambda _: [Line("b", 2)]) == [{"sku": "b", "count": 2}]
 
 
 async def test_an_item_that_is_rebuilt_and_moved_pauses_instead_of_losing_a_field() -> None:
-    with pytest.raises(NonDeterministic, match=r"rebuilt and moved a stored Line"):
+    with pytest.raises(NonDeterministic, match=r"rebuilt a stored Line"):
         await rewrite([item("a"), item("b")], list[Line], lambda items: [changed(items[1], count=2)])
 
 
@@ -365,3 +376,56 @@ async def test_a_leftover_field_stays_unset() -> None:
 
     async with AppTester(app) as tester:
         assert await tester.run(versions, user="ann") == [{"sku": "b", "note": None}, {"sku": "a"}]
+
+
+class Email(BaseModel):
+    address: str
+    kind: str = "home"
+
+
+class Notes(TypedDict):
+    text: str
+
+
+class Contact(BaseModel):
+    email: Email
+    notes: Notes
+
+
+CONTACT = {"email": {"address": "old", "kind": "work", "is_verified": True}, "notes": {"text": "hi", "by": "bob"}}
+
+
+async def test_a_new_object_does_not_inherit_the_fields_of_the_one_that_it_replaces() -> None:
+    """A `TypedDict` in a model keeps its undeclared keys too."""
+    stored = await rewrite(CONTACT, Contact, lambda each: each.model_copy(update={"email": Email(address="new")}))
+    assert stored == CONTACT | {"email": {"address": "new", "kind": "home"}}
+
+
+async def test_a_new_object_that_may_stand_for_the_old_one_pauses_the_task() -> None:
+    with pytest.raises(NonDeterministic, match="may have rebuilt a stored Email"):
+        await rewrite(
+            CONTACT, Contact, lambda each: each.model_copy(update={"email": Email(address="new", kind="work")})
+        )
+
+
+async def test_a_look_without_a_type_does_not_erase_a_field() -> None:
+    async def handler(ctx: Context) -> None:
+        contact = await ctx.state.get("key", type=Contact)
+        if await ctx.state.get("key"):
+            await ctx.state.put("key", contact.model_dump())
+
+    async with serve(handler) as tester:
+        tester.state["ann"]["key"] = CONTACT
+        await tester.run("task", user="ann")
+        assert tester.state["ann"]["key"] == CONTACT
+
+
+async def test_a_rename_in_a_task_group_pauses_the_task() -> None:
+    async def handler(ctx: Context) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(ctx.state.get("key", type=Strict))
+
+    async with serve(handler) as tester:
+        tester.state["ann"]["key"] = OLD
+        with pytest.raises(NonDeterministic, match="has the field 'phone'"):
+            await tester.run("task", user="ann")

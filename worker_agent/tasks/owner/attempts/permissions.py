@@ -80,6 +80,10 @@ class Permissions:
                 child.priority = TASK_PRIORITY_P0
         if sent.user != parent.user and sent.HasField("generation"):  # An erasure of its own user revokes the attempt.
             child.generation = sent.generation
+        # A delayed or detached child is work of its own. It may also submit the next one, for ever.
+        is_part_of_parent = not sent.delay_s and not request.is_detached
+        if is_part_of_parent and parent.cluster_version < self._context.cluster_version():
+            child.cluster_version = parent.cluster_version
         if sent.thread:
             child.thread = sent.thread
             child.message.CopyFrom(sent.message)

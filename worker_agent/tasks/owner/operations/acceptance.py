@@ -127,7 +127,7 @@ class Acceptance:
         task.sequence = self._sequences.next(now_ms)
         if task.thread:
             self._turns.begin(tenant, row, submission.message, replaces=submission.rewind.position)
-        self._placement.add(entry, row)
+        self._placement.add(entry, row, submission)
         if interrupts:
             self._messages.interrupt(entry, task)
         if task.thread in context.delivery_tasks:
@@ -151,7 +151,7 @@ class Acceptance:
         )
         lifecycle.finish(row, lifecycle.FAILED, now_ms, error=validation.describe_refusal(refusal))
         row.task.sequence = self._sequences.next(now_ms)
-        self._placement.add(LiveTask(row.task, tenant, self._table.source), row)
+        self._placement.add(LiveTask(row.task, tenant, self._table.source), row, submission)
 
     def _accept_control(
         self, tenant: Tenant, row: TaskRow, submission: TaskSubmission, *, control: ControlMessage, now_ms: int
@@ -171,7 +171,7 @@ class Acceptance:
         row.task.sequence = self._sequences.next(now_ms)
         self._turns.begin(tenant, row, submission.message, control=control.kind)
         self._control_messages.carry_out(tenant, row, control, now_ms=now_ms)
-        self._placement.add(LiveTask(row.task, tenant, self._table.source), row)
+        self._placement.add(LiveTask(row.task, tenant, self._table.source), row, submission)
 
     def is_exempt_from_limits(self, tenant: Tenant, submission: TaskSubmission) -> bool:
         """Return whether a submission is a stop message that cancels a turn, and so bypasses the user's limits.

@@ -113,6 +113,8 @@ class Endings:
         now_ms = self._context.clock.wall_ms()
         submission = lifecycle.next_stage(task, now_ms)
         submission.id = self._context.new_task_id(submission)
+        if task.cluster_version < self._context.cluster_version():
+            submission.cluster_version = task.cluster_version
         later = self._admit_stage(submission, instance_pool=task.pipeline.instance_pool, now_ms=now_ms)
 
         # What belongs to the item moves on with it.
@@ -130,7 +132,7 @@ class Endings:
         self._table.store(tenant, row)
 
         later.task.sequence = self._sequences.next(now_ms)
-        self._placement.add(LiveTask(later.task, tenant, self._table.source), later)
+        self._placement.add(LiveTask(later.task, tenant, self._table.source), later, submission)
 
     def _admit_stage(self, submission: TaskSubmission, *, instance_pool: str, now_ms: int) -> TaskRow:
         """Return the row of an item's next stage, which has failed if the stage is refused."""

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P1, TaskPriority
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.api.v1.task_pb2 import Task
+from coordinator.api.v1.task_pb2 import Task, TaskSubmission
 from coordinator.fleet.tasks import model
 from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry
 from worker_agent.tasks.owner import lifecycle
@@ -69,10 +69,11 @@ class Placement:
 
     # Placing
 
-    def add(self, entry: LiveTask, row: TaskRow) -> None:
+    def add(self, entry: LiveTask, row: TaskRow, submission: TaskSubmission) -> None:
         """Store and place a new task, which has its sequence number."""
         task = row.task
-        task.cluster_version = self._context.cluster_version()
+        has_older_rules = submission.HasField("cluster_version")
+        task.cluster_version = submission.cluster_version if has_older_rules else self._context.cluster_version()
         row.index = NEVER_STORED
         entry.sequence = task.sequence
         if len(task.arguments) > journal.INLINE_CHARS:

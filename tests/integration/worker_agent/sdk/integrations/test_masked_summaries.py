@@ -141,3 +141,18 @@ async def test_a_thread_that_is_mostly_masked_is_not_summarized() -> None:
     assert not summarized
     with pytest.raises(PermanentError, match="mask in the task's `guard`"):
         summaries._as_sent([], None)
+
+
+async def test_an_app_that_sends_only_its_latest_messages_gets_a_whole_summary() -> None:
+    async def turn(ctx: Context, message: str) -> None:
+        await ctx.llm.chat((await ctx.history())[-3:], stream=True)
+
+    _, summarized = await talk(turn, MESSAGES)
+    assert "Message 0" in summarized
+    assert WITHHELD not in summarized
+
+
+async def test_a_masked_first_message_is_not_taken_for_one_that_was_trimmed() -> None:
+    everything, summarized = await talk(by_hand, [f"Write to {SECRET}.", *MESSAGES])
+    assert WITHHELD in summarized
+    assert SECRET not in everything

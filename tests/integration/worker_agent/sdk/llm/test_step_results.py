@@ -104,7 +104,7 @@ def test_stored_data_cannot_name_a_class() -> None:
     for name in ("this:s", "subprocess:Popen"):
         with pytest.raises(ValueError, match="is not loaded"):
             kind.decode(text.replace(f"{__name__}:City", name))
-    with pytest.raises(ValueError, match="without its field 'name'"):
+    with pytest.raises(ValueError, match="has the field 'title', but the code has 'name'"):
         kind.decode(text.replace('"name"', '"title"'))
 
 

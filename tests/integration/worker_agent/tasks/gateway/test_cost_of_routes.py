@@ -86,7 +86,7 @@ def list_routes() -> list[Route]:
     async def create() -> Gateway:
         services = {name: Mock() for name in ("cluster", "verifier", "credentials", "clock", "health", "unserved")}
         sign_in = Mock(issuer="https://issuer.example.com", audience="https://agent.example.com")
-        return Gateway(WorkerSettings(), executor=None, sign_in=sign_in, **services)
+        return Gateway(WorkerSettings(), executor=None, sign_in=sign_in, cluster_version=lambda: 3, **services)
 
     table = asyncio.run(create()).router.routes()
     routes = [Route(each.method, each.resource.canonical) for each in table if each.resource and each.method != "HEAD"]
