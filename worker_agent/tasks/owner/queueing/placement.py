@@ -69,11 +69,13 @@ class Placement:
 
     # Placing
 
-    def add(self, entry: LiveTask, row: TaskRow, submission: TaskSubmission) -> None:
+    def add(self, entry: LiveTask, row: TaskRow, submission: TaskSubmission | None = None) -> None:
         """Store and place a new task, which has its sequence number."""
         task = row.task
-        has_older_rules = submission.HasField("cluster_version")
-        task.cluster_version = submission.cluster_version if has_older_rules else self._context.cluster_version()
+        if submission and submission.HasField("cluster_version"):
+            task.cluster_version = submission.cluster_version
+        else:
+            task.cluster_version = self._context.cluster_version()
         row.index = NEVER_STORED
         entry.sequence = task.sequence
         if len(task.arguments) > journal.INLINE_CHARS:
