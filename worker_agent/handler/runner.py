@@ -58,7 +58,7 @@ from worker_agent.runtime.resources import Resources
 from worker_agent.runtime.thread_context import carry_context
 from worker_agent.runtime.tracing import FIRST_SPAN_VALUE, attempt_span
 from worker_agent.runtime.values.blobs import TaskBlobs, store_changes
-from worker_agent.runtime.values.field_changes import UnreadableValue
+from worker_agent.runtime.values.field_changes import UnknownFields, UnreadableValue
 from worker_agent.runtime.values.payloads import encode
 from worker_agent.runtime.workspace.copies import Copies
 from worker_agent.sdk.app import App
@@ -267,6 +267,7 @@ class Runner:
                             location=locate_raise(error),
                             error=describe_error(error)[:200],
                             error_type=type(error),
+                            difference=UnknownFields.difference_of(error),
                         )
                     raise
                 replay.check()

@@ -32,6 +32,7 @@ from worker_agent.runtime.values.ambiguity import (
     has_classes,
     nodes,
 )
+from worker_agent.runtime.values.field_changes import UNKNOWN_FIELD_ERRORS, UnknownFields
 from worker_agent.runtime.values.json_schemas import ArgumentSchemas, ValueSchemas
 from worker_agent.runtime.values.payloads import decoder, encode, task_result_decoder
 from worker_agent.sdk.context import BlockingContext, Context
@@ -191,9 +192,11 @@ class Handler:
             errors = error.errors(include_url=False, include_input=False)[:PROBLEMS_MAX]
             problems = (f"{'.'.join(map(str, each['loc'])) or 'arguments'}: {each['msg']}" for each in errors)
             message = f"invalid arguments for {self.definition.name}: {'; '.join(problems)}"
-            if any(each["type"] == "extra_forbidden" and each["loc"][0] in self.parameters for each in errors):
-                message += '; give a renamed field both names with AliasChoices, or its model extra="ignore" to drop it'
-            raise InvalidArguments(message) from None
+            unknown = [each["loc"] for each in errors if each["type"] in UNKNOWN_FIELD_ERRORS]
+            if any(place[0] in self.parameters for place in unknown):
+                message += f"; {UnknownFields.ADVICE}"
+            cause = UnknownFields({str(place[-1]) for place in unknown}) if unknown else None
+            raise InvalidArguments(message) from cause
         keywords = {name: getattr(values, f"argument_{name}") for name in self.parameters}
         # They are spaced if they hold the result of a pipeline's stage that ran on 0.2.0.
         unset = values.unset_fields or read_spacing(arguments)

@@ -48,8 +48,7 @@ class RenamedField(ValueError):
     def __init__(
         self, class_name: str, *, leftover: Collection[str], missing: Collection[str], removal: str = ""
     ) -> None:
-        # A dictionary that is read as a class may have a user's data for its keys.
-        old = sorted(key if _FIELD_NAME.fullmatch(key) else "?" for key in leftover)
+        old = _public_names(leftover)
         new = sorted(missing)
         # Among several, the advice must not guess which belong together.
         old_name = old[0] if len(old) == 1 else "OLD"
@@ -84,6 +83,21 @@ class RenamedField(ValueError):
         return Difference(summary=self.summary, advice=self.advice)
 
 
+class UnknownFields(ValueError):
+    """The cause of an `InvalidArguments`: a task's arguments have fields that the code does not declare."""
+
+    ADVICE = 'give a renamed field both names with AliasChoices, or its model extra="ignore" to drop it'
+
+    def __init__(self, keys: Collection[str]) -> None:
+        super().__init__(f"the arguments have the field {_listed(_public_names(keys))}, which the code lacks")
+
+    @classmethod
+    def difference_of(cls, error: Exception) -> Difference | None:
+        """Return the reason for a pause, if unknown fields have caused an error."""
+        cause = error.__cause__
+        return Difference(summary=str(cause), advice=cls.ADVICE) if isinstance(cause, cls) else None
+
+
 class UnreadableValue(InvalidRequest):
     """A rename keeps a state value or a task's result from being read. Unless it is caught, it pauses the task."""
 
@@ -97,6 +111,11 @@ class UnreadableValue(InvalidRequest):
         """Return the error that pauses the task."""
         subject, summary, advice = self.args
         return NonDeterministic(Difference(summary=summary, advice=advice), detail=subject)
+
+
+def _public_names(keys: Collection[str]) -> list[str]:
+    """Hide the keys that are no names, since a dictionary that is read as a class may have user data for keys."""
+    return sorted(key if _FIELD_NAME.fullmatch(key) else "?" for key in keys)
 
 
 def _listed(names: list[str]) -> str:

@@ -327,6 +327,7 @@ class Task:
     id: str
     state: str
     result: Any
+    unset_fields: Any
     error: str
     error_code: str
     waiting_reason: str
@@ -348,6 +349,7 @@ class Task:
             id=task.id,
             state=model.state_name(task.state),
             result=with_placeholder(decode_value(task.result or "null")),
+            unset_fields=with_placeholder(decode_value(task.unset_fields or "null")),
             error=task.error,
             error_code=model.user_error(task)[0],
             waiting_reason=task.waiting_reason,

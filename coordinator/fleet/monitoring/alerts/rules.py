@@ -129,7 +129,8 @@ _TASKS_PAUSED = _rule(
     "tasks_paused > 0",
     "pool",
     1,
-    "Tasks are paused, because the code cannot replay them. Roll the deployment back, or use ctx.patched. "
+    "Tasks are paused, because the code cannot replay them. Roll the deployment back, "
+    "or follow the advice of `clusterctl tasks show`. "
     "If a model call differs and its reply still fits, run `clusterctl tasks keep-replies`.",
     pages=True,
 )

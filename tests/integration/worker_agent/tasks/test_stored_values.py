@@ -8,11 +8,13 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import requests
 
 from coordinator.cli.deploy.command import EXIT_WOULD_REFUSE
 from coordinator.common.config.sections.blobs import BlobSettings
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster
+from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until
 
 pytestmark = pytest.mark.full
@@ -56,6 +58,11 @@ async def visit(ctx: Context) -> dict:
     return profile.model_dump()
 
 @app.task
+async def greet(ctx: Context, profile: Profile) -> dict:
+    await ctx.wait_for("go")
+    return profile.model_dump()
+
+@app.task
 async def call() -> dict:
     return await graph.ainvoke({"phone": "555"})
 """
@@ -84,6 +91,20 @@ def test_unset_fields_are_data(tmp_path: Path) -> None:
             assert client.tasks.submit("given", user=user).result(WAIT_S) == ["name", "phone"]
             clusterctl(cluster, f"users restore {user} {tmp_path / user}.backup --replace")
             assert client.tasks.submit("given", user=user).result(WAIT_S) == ["name"]
+
+
+def test_an_http_caller_can_pass_on_unset_fields(tmp_path: Path) -> None:
+    (tmp_path / "people.py").write_text(APP)
+    with app_cluster(tmp_path, "people:app", workers=1, stop_grace_s=0.1) as cluster:
+        headers = {"Authorization": f"Bearer {cluster.client().tokens.create('shop')}"}
+
+        def run(name, arguments):
+            url = f"http://{gateway_address(cluster, 'w1')}/v1/tasks/{name}?user=ann&wait_s=30"
+            return requests.post(url, json=arguments, headers=headers, timeout=WAIT_S).json()
+
+        created = run("create", {"count": 2, "size": 1})
+        arguments = {"profiles": created["result"], "$unset": {"profiles": created["unset_fields"]}}
+        assert run("given", arguments)["result"] == ["name"]
 
 
 def test_a_large_list_lasts_as_long_as_its_value(tmp_path: Path) -> None:
@@ -119,13 +140,15 @@ def test_a_rehearsal_names_a_renamed_field_and_an_alias_keeps_its_value(
         client = cluster.client()
         client.state.put("ann", "profile", b'{"name": "Ann", "phone": "555"}')
         visit, call = (client.tasks.submit(name, user="ann") for name in ("visit", "call"))
-        wait_until(lambda: visit.get().wait.signals and call.get().wait.signals, "both wait")
+        greet = client.tasks.submit("greet", {"profile": {"name": "Ann", "phone": "555"}})
+        wait_until(lambda: all(task.get().wait.signals for task in (visit, call, greet)), "all wait")
 
         monkeypatch.chdir(tmp_path / "renamed")
         report = clusterctl(cluster, "deploy --dry-run people:app", EXIT_WOULD_REFUSE)
         for kind in ("Profile", "State"):
             assert f"a stored {kind} has the field 'phone', but the code has 'mobile' instead" in report
         assert report.count(alias) == 2
+        assert "the arguments have the field 'phone', which the code lacks" in report
         assert "555" not in report
         assert "ctx.patched" not in report
 
@@ -133,5 +156,6 @@ def test_a_rehearsal_names_a_renamed_field_and_an_alias_keeps_its_value(
         clusterctl(cluster, "deploy people:app --grace 0")
         visit.signal("go")
         call.signal(call.get().wait.signals[0])
-        assert visit.result(WAIT_S) == {"name": "Ann", "mobile": "555"}
+        greet.signal("go")
+        assert visit.result(WAIT_S) == greet.result(WAIT_S) == {"name": "Ann", "mobile": "555"}
         assert call.result(WAIT_S) == {"mobile": "555"}

@@ -40,6 +40,8 @@ class Action:
     error: str = ""
     """The exception that the handler raises, with its message, or "". It may quote a user's data."""
     error_type: type[Exception] | None = None
+    difference: Difference | None = None
+    """The cause, if the exception itself says what has changed in the code."""
 
 
 def closest_action(missing: CallRecord, actions: Sequence[Action]) -> Action:
@@ -52,6 +54,8 @@ def closest_action(missing: CallRecord, actions: Sequence[Action]) -> Action:
 
 def explain(missing: CallRecord, action: Action) -> Difference:
     """Return the difference between the entry that the journal has next and the handler's action."""
+    if action.difference:
+        return action.difference
     inputs = _changed_inputs(missing, action)[:INPUTS_MAX]
     if inputs:
         summary = f"step {missing.name!r} differs from the recorded call in: {', '.join(inputs)}"
