@@ -52,9 +52,14 @@ def find_given_up(tasks: Iterable[asyncio.Task[Any]]) -> set[asyncio.Task[Any]]:
 
     The handler has awaited those, and has chosen to go on without them.
     """
-    started = [task for task in tasks if inspect.getcoroutinestate(task.get_coro()) != inspect.CORO_CREATED]
+    started = [task for task in tasks if _has_started(task.get_coro())]
     # With this attribute, `gather` marks the tasks to which its caller has no reference.
     return {task for task in started if not getattr(task, "_log_destroy_pending", True)}
+
+
+def _has_started(coroutine: object) -> bool:
+    # A task may also run a compiled coroutine, which has no state to inspect. An eager task that has ended has none.
+    return not inspect.iscoroutine(coroutine) or inspect.getcoroutinestate(coroutine) != inspect.CORO_CREATED
 
 
 def _describe(coroutine: Any) -> str:

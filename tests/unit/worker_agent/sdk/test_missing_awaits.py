@@ -302,3 +302,19 @@ async def test_a_gather_that_is_not_awaited_fails_the_task() -> None:
     with pytest.raises(InvalidRequest, match=r"still running ctx\.state\.put"):
         await run(serve(handler))
     await gathering[0]
+
+
+async def test_a_library_may_keep_a_task_that_runs_no_python_coroutine() -> None:
+    """Compiled libraries, such as grpcio, start those."""
+
+    async def items():
+        yield await released.wait()
+
+    async def handler() -> str:
+        kept.append(asyncio.create_task(anext(items())))
+        return "done"
+
+    released, kept = asyncio.Event(), []
+    assert await run(serve(handler)) == "done"
+    released.set()
+    await kept[0]
