@@ -88,7 +88,8 @@ def plan_confinement(config: ClusterConfig, settings: WorkerSettings, source: Pa
     secrets = [*private, *filter(None, [config.llm.api_key_file])]
 
     def plan(options: Sequence[str], variables: dict[str, str], gaps: Sequence[str]) -> Confinement:
-        return Confinement(tuple(options), tuple(variables.items()), tuple(gaps), reset_root(own), tuple(secrets))
+        all_gaps = (*gaps, *_describe_missing(settings.hidden_paths))
+        return Confinement(tuple(options), tuple(variables.items()), all_gaps, reset_root(own), tuple(secrets))
 
     if not settings.confine:
         return plan([], {}, [f"{UNCONFINED}, because worker.confine is false"])
@@ -125,6 +126,22 @@ def plan_confinement(config: ClusterConfig, settings: WorkerSettings, source: Pa
             variables["TMPDIR"] = directory
             break
     return plan([*options, "--confine", "landlock"], variables, gaps)
+
+
+def _describe_missing(hidden_paths: Sequence[str]) -> list[str]:
+    """Return a gap for each hidden path that does not exist. It is no error, because machines share the setting."""
+    gaps = []
+    for path in without_nested([os.path.abspath(os.path.expanduser(each)) for each in hidden_paths]):
+        try:
+            os.stat(path)
+        except FileNotFoundError, NotADirectoryError:
+            gaps.append(
+                f"worker.hidden_paths names {path}, which does not exist, so it is not hidden; "
+                "correct or remove it, or create it and restart the worker"
+            )
+        except OSError:  # What the worker cannot reach, its handlers cannot either.
+            continue
+    return gaps
 
 
 def freeze_for(process_id: int, paths: Iterable[str]) -> bool:

@@ -68,6 +68,16 @@ def test_without_landlock_the_worker_runs_and_says_so(monkeypatch: pytest.Monkey
     assert "separate account" in confinement.gaps[0]
 
 
+def test_a_hidden_path_that_does_not_exist_is_a_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One beneath another hidden path is covered whenever it is created."""
+    monkeypatch.setattr(kernel, "landlock_abi", lambda: 0)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    create(tmp_path, ".ssh/key")
+    settings = WorkerSettings(hidden_paths=("~/.ssh", "~/.ssh/later", "~/.shh"))
+    _, gap = plan_confinement(ClusterConfig(), settings, None, Path("unused")).gaps
+    assert gap.startswith(f"worker.hidden_paths names {tmp_path}/.shh, which does not exist")
+
+
 def test_each_missing_mechanism_is_a_gap() -> None:
     assert not find_gaps(kernel.SIGNALS_ABI, "")
     signals, mounts = find_gaps(2, "not permitted")
