@@ -211,6 +211,7 @@ class Owner:
             table=self.table,
             timers=self.timers,
             subscribers=self.subscribers,
+            retention=self.retention,
             cancel=self.control.cancel,
         )
         self.wakeups = Wakeups(

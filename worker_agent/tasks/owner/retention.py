@@ -194,18 +194,35 @@ class Retention:
         """Delete all of a finished task but its outcome."""
         task = row.task
         self._tenants.stored_bytes -= disk_bytes(row)
+        self._drop_input_and_journal(tenant, row)
+        row.log_bytes = row.output_bytes
+        row.log_bytes_saved = 0
+        del task.attempts[:-1]
+        task.ClearField("arguments")
+        task.ClearField("trace_context")
+        task.is_trimmed = True
+        self._table.store(tenant, row)
+
+    def forget_conversation(self, tenant: Tenant, row: TaskRow) -> None:
+        """Delete what a task has copied from a thread that is being deleted, unless it can run again.
+
+        Its outcome stays, because its caller or a repeat may still ask for that. It does not become a trimmed task,
+        which would count against its user's limit.
+        """
+        if row.index != Index.DONE or row.task.next_task_id:
+            return
+        # `log_bytes` stays as it is. An older task has no `output_bytes`, and `delete` must still find its output.
+        self._drop_input_and_journal(tenant, row)
+        self._table.store(tenant, row)
+
+    def _drop_input_and_journal(self, tenant: Tenant, row: TaskRow) -> None:
+        """Delete a finished task's arguments, steps, log lines, questions and signals. The caller must store `row`."""
         self.forget_content(tenant, row)
         if row.lines:
             row.lines = 0
             self.delete_log_page(tenant, log_prefix(row).removeprefix(LOG) + LINES)
-        row.log_bytes = row.output_bytes
-        row.log_bytes_saved = 0
-        del task.attempts[:-1]
-        for name in ("arguments", "trace_context", "questions"):
-            task.ClearField(name)
-        lifecycle.drop_signals(row, [each.id for each in task.signals])
-        task.is_trimmed = True
-        self._table.store(tenant, row)
+        row.task.ClearField("questions")
+        lifecycle.drop_signals(row, [each.id for each in row.task.signals])
 
     def _postpone(self, tenant: Tenant, row: TaskRow) -> None:
         """Check a task again when it has been overdue for twice as long, and at least once per retention period."""

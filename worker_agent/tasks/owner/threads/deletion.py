@@ -2,6 +2,8 @@
 
 The thread is hidden at once, and has a timer row until its last row is gone. Its turns end first, because their steps
 could still write its state keys. Its head goes last, and keeps a new thread from taking the id before then.
+
+The tasks of its turns and summaries have copies of its messages. They lose those together with their events.
 """
 
 from __future__ import annotations
@@ -10,12 +12,14 @@ from collections.abc import Callable
 
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.state_pb2 import Mutation
+from coordinator.api.v1.thread_pb2 import ThreadEvent
 from coordinator.apps.threads import model
 from coordinator.common.model.clock import Clock
 from coordinator.common.model.keys import THREAD_TOTALS_KEY
 from coordinator.features.blobs.reference import NAME_PREFIX
 from worker_agent.cluster.state.writes import Accept
-from worker_agent.tasks.owner.store.rows import PAGE_BYTES
+from worker_agent.tasks.owner.retention import Retention
+from worker_agent.tasks.owner.store.rows import PAGE_BYTES, PAGE_ROWS
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.store.timers import TimerKey, TimerKind, Timers
@@ -37,12 +41,14 @@ class ThreadDeletion:
         table: TaskTable,
         timers: Timers,
         subscribers: Subscribers,
+        retention: Retention,
         cancel: Callable[[Tenant, TaskRow], None],
     ) -> None:
         self._clock = clock
         self._table = table
         self._timers = timers
         self._subscribers = subscribers
+        self._retention = retention
         self._cancel = cancel
 
     def start(self, tenant: Tenant, thread: str) -> None:
@@ -77,11 +83,14 @@ class ThreadDeletion:
         totals = rows.read_totals(tenant)
         count = 0
         size_bytes = 0
+        task_rows = 0
         for key in tenant.keys(prefix):
+            value = tenant.get(key) or b""
             count += 1
-            size_bytes += model.row_bytes(key, tenant.get(key) or b"")
+            size_bytes += model.row_bytes(key, value)
             tenant.put(key, None)
-            if size_bytes >= PAGE_BYTES:
+            task_rows += self._forget_task(tenant, thread, ThreadEvent.FromString(value))
+            if size_bytes >= PAGE_BYTES or count + task_rows >= PAGE_ROWS:
                 break
         totals.rows -= count
         totals.bytes -= size_bytes
@@ -97,6 +106,16 @@ class ThreadDeletion:
             totals.rows -= rows.ROWS_PER_THREAD
             totals.bytes -= model.head_bytes(thread)
         tenant.put(THREAD_TOTALS_KEY, totals.SerializeToString() or None)
+        return count + task_rows
+
+    def _forget_task(self, tenant: Tenant, thread: str, event: ThreadEvent) -> int:
+        """Delete the copies in the task that a message or a summary belongs to. Return about how many rows that is."""
+        row = self._table.row(tenant, event.turn) if event.type in ("user", "summary") and event.turn else None
+        # Any other task has only written to this thread, and has work of its own.
+        if row is None or not (row.task.thread == thread or row.traits.summarizes_threads):
+            return 0
+        count = 1 + row.steps + row.lines
+        self._retention.forget_conversation(tenant, row)
         return count
 
     def _continue_at(self, tenant: Tenant, thread: str, at_ms: int) -> None:

@@ -10,12 +10,14 @@ from random import Random
 
 import pytest
 
-from coordinator.api.v1.task_pb2 import JournalEntry, TaskUpdate, ThreadCursor
+from coordinator.api.v1.task_pb2 import JournalEntry, KeptKey, TaskUpdate, ThreadCursor
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRange, ThreadRow
 from coordinator.apps.threads import model
 from coordinator.apps.threads.drafts import Drafts
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import QueueFull
+from coordinator.common.model.keys import JOURNAL_PREFIX
+from coordinator.common.model.options import DAY_S
 from coordinator.common.model.scope import Scope
 from coordinator.fleet.tasks.notices import DEFAULTS
 from tests.support.drivers.owner import Fleet
@@ -191,3 +193,42 @@ def test_a_redriven_turn_of_a_deleted_thread_stays_out_of_a_new_one(fleet: Fleet
     fleet.on_task(Owner.redrive, turn)
     fleet.finish(result='"old"')
     assert transcript(fleet) == before
+
+
+@pytest.mark.parametrize("key", ["", "k"])
+def test_deleting_a_thread_deletes_the_arguments_and_journals_of_its_turns(fleet: Fleet, key: str) -> None:
+    """Their outcomes stay for their callers, also after a repeat. Another thread's turn is left alone."""
+
+    def run(thread: str, text: str, key: str) -> str:
+        options = {"idempotency_key": key, "kept_key": KeptKey()} if key else {}
+        arguments = json.dumps({"message": text})
+        turn = fleet.submit("work", user="ann", thread=thread, message={"text": text}, arguments=arguments, **options)
+        if fleet.assigned:
+            fleet.assigned[0].write(steps=[text.encode()] * 50, lines=[text.encode()])
+            fleet.finish(result='"reply"')
+        return turn
+
+    def stored() -> bytes:
+        tenant = fleet.worker.owner.tenant("ann")
+        values = [tenant.get(each) for each in tenant.keys(JOURNAL_PREFIX, 100_000)]
+        return b"".join(values)
+
+    turns = [run("a", "secret" * (1 if number % 2 else 100), key and f"{key}{number}") for number in range(8)]
+    other = run("b", "public", "")
+    turns.append(fleet.submit("work", user="ann", thread="a", message={"text": "hi"}, arguments='{"m":"secret"}'))
+    assert b"secret" in stored()
+
+    fleet.worker.owner.thread_deletion.start(fleet.worker.owner.tenant("ann"), "a")
+    fleet.settle()
+    fleet.finish("CANCELLED")
+    fleet.wait(1)
+    fleet.failover()
+    assert b"secret" not in stored()
+    assert b"public" in stored()
+    assert json.loads(fleet.task(other).arguments) == {"message": "public"}
+    assert fleet.task(turns[0]).result == '"reply"'
+    if key:
+        assert run("a", "secret", "k1") == turns[1]
+        assert b"secret" not in stored()
+    fleet.sweep(DAY_S)
+    assert b"reply" not in stored()
