@@ -3225,6 +3225,8 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     is_question: bool = False
     """A task sets it on "assistant" to say that the user's next message answers its reply. That event is not
     stored."""
+    argument_names: Sequence[str] = field(default_factory=list)
+    """On "user": the names of the other arguments that its turn was given. Their values are in the task's record."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

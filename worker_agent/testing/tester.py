@@ -33,6 +33,7 @@ from coordinator.apps.threads.model import (
     turn_arguments,
     turn_submission,
 )
+from coordinator.apps.threads.regeneration import add_earlier_arguments, repeatable_names
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import (
     InvalidRequest,
@@ -40,6 +41,7 @@ from coordinator.common.model.errors import (
     TaskCancelled,
     TaskError,
     TaskFailed,
+    TaskNotFound,
 )
 from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.files import remove_tree
@@ -377,7 +379,15 @@ class AppTester:
                 cluster.state.add_blob(user, attachment.reference)
         return await self._post(name, message, user=user, thread=thread, replaces=replaces, arguments=arguments)
 
-    async def regenerate(self, name: TaskFunction | str, position: int, *, user: str, thread: str) -> str:
+    async def regenerate(
+        self,
+        name: TaskFunction | str,
+        position: int,
+        *,
+        user: str,
+        thread: str,
+        arguments: Mapping[str, Any] | None = None,
+    ) -> str:
         """Rewind a thread to a message of the user, and answer that again. Return the new turn's id like `post`.
 
         Args:
@@ -385,10 +395,14 @@ class AppTester:
             position: The position of the message.
             user: The user's id.
             thread: The thread's id.
+            arguments: The handler's other arguments. Those that you leave out are as in the earlier turn.
         """
         owner = self._cluster.owner
         page = owner.threads.read(owner.tenant(user), ThreadRange(thread=thread, before=position + 1, limit=1), Scope())
-        return await self._post(name, message_to_repeat(page, position), user=user, thread=thread, replaces=position)
+        message = message_to_repeat(page, position)
+        return await self._post(
+            name, message, user=user, thread=thread, replaces=position, arguments=arguments, repeated=page.events[-1]
+        )
 
     async def _post(
         self,
@@ -398,7 +412,8 @@ class AppTester:
         user: str,
         thread: str,
         replaces: int,
-        arguments: Mapping[str, Any] | None = None,
+        arguments: Mapping[str, Any] | None,
+        repeated: ThreadEvent | None = None,
     ) -> str:
         cluster = self._cluster
         cluster.offer()
@@ -406,10 +421,24 @@ class AppTester:
         rewind = new_rewind(replaces) if replaces else None
         task = task_name(name)
         encoded = turn_arguments(catalog, task, message, arguments)
+        names = repeatable_names(catalog, task, arguments or ())
+        if repeated:
+            omitted = repeatable_names(catalog, task, set(repeated.argument_names) - set(names))
+            if omitted:
+                encoded = add_earlier_arguments(encoded, self._read_arguments(repeated.turn), omitted)
+                names += omitted
         submission = turn_submission(task, message, user=user, thread=thread, arguments=encoded, rewind=rewind)
+        submission.message.argument_names.extend(names)
         task_id = cluster.submit(submission)
         await cluster.settle()
         return task_id
+
+    def _read_arguments(self, turn: str) -> str:
+        try:
+            tenant, row = self._cluster.find(turn)
+        except TaskNotFound:
+            return ""
+        return self._cluster.blobs.load(read_arguments(tenant, row))
 
     async def reset(self, thread: str, *, user: str) -> None:
         """Start a conversation anew, as `/new` does. Return when all tasks wait or have ended.

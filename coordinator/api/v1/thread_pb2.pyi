@@ -67,6 +67,7 @@ class ThreadEvent(_message.Message):
     ELAPSED_MS_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     IS_QUESTION_FIELD_NUMBER: _builtins.int
+    ARGUMENT_NAMES_FIELD_NUMBER: _builtins.int
     type: _builtins.str
     """"user": a message, which starts a turn.
     "assistant": a finished message, with any reasoning and tool calls.
@@ -191,6 +192,10 @@ class ThreadEvent(_message.Message):
     def usage(self) -> Global___TurnUsage:
         """On "end", if the turn has called a model: what it has used. It outlasts the task's record."""
 
+    @_builtins.property
+    def argument_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """On "user": the names of the other arguments that its turn was given. Their values are in the task's record."""
+
     def __init__(
         self,
         *,
@@ -237,10 +242,11 @@ class ThreadEvent(_message.Message):
         elapsed_ms: _builtins.int = ...,
         usage: Global___TurnUsage | None = ...,
         is_question: _builtins.bool = ...,
+        argument_names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "expects", b"expects", "usage", b"usage", "verdict", b"verdict"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "attachments", b"attachments", "control", b"control", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "expects", b"expects", "finish_reason", b"finish_reason", "held_call_ids", b"held_call_ids", "id", b"id", "is_automatic", b"is_automatic", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_markdown", b"is_markdown", "is_notice", b"is_notice", "is_question", b"is_question", "is_refused", b"is_refused", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unapproved_tool_names", b"unapproved_tool_names", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "verdict", b"verdict", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "argument_names", b"argument_names", "attachments", b"attachments", "control", b"control", "covers", b"covers", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "expects", b"expects", "finish_reason", b"finish_reason", "held_call_ids", b"held_call_ids", "id", b"id", "is_automatic", b"is_automatic", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_markdown", b"is_markdown", "is_notice", b"is_notice", "is_question", b"is_question", "is_refused", b"is_refused", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unapproved_tool_names", b"unapproved_tool_names", "unix_ms", b"unix_ms", "usage", b"usage", "value", b"value", "verdict", b"verdict", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -24,6 +24,7 @@ from coordinator.api.v1.thread_pb2 import (
     ThreadRewind,
 )
 from coordinator.apps.threads import model
+from coordinator.apps.threads.regeneration import add_earlier_arguments, repeatable_names
 from coordinator.apps.threads.search import new_search
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused, TaskFinished, TaskNotFound
 from coordinator.common.model.keys import check_key, key_hash
@@ -156,10 +157,15 @@ class ThreadCalls:
         arguments: Mapping[str, Any] | None = None,
         options: task_pb2.TaskSubmission | None = None,
     ) -> task_pb2.SubmitOutcome:
-        """Rewind a thread, and post the message at that position again. Repeating the call returns the same turn."""
+        """Rewind a thread, and post the message at that position again. Repeating the call returns the same turn.
+
+        The arguments that are not passed again are those of the message's earlier turn.
+        """
         page = await self.read(thread, before=rewind.position + 1, limit=1)
         message = model.message_to_repeat(page, rewind.position)
-        return await self._submit(task, thread, message, arguments=arguments, options=options, rewind=rewind)
+        return await self._submit(
+            task, thread, message, arguments=arguments, options=options, rewind=rewind, repeated=page.events[-1]
+        )
 
     async def _submit(
         self,
@@ -170,20 +176,36 @@ class ThreadCalls:
         arguments: Mapping[str, Any] | None,
         options: task_pb2.TaskSubmission | None,
         rewind: ThreadRewind | None,
+        repeated: ThreadEvent | None = None,
     ) -> task_pb2.SubmitOutcome:
         catalog = await self.router.catalog.get(lambda each: task in each.tasks)
         model.check_thread_id(thread)  # Before an upload, not after it.
         encoded = model.turn_arguments(catalog, task, message, arguments, is_plain=self._takes_plain_json)
+        names = repeatable_names(catalog, task, arguments or ())
+        if repeated:
+            omitted = repeatable_names(catalog, task, set(repeated.argument_names) - set(names))
+            if omitted:
+                encoded = add_earlier_arguments(encoded, await self._read_arguments(repeated.turn), omitted)
+                names += omitted
         # Large arguments never enter the submission, because protobuf keeps the memory of a field that is replaced.
         encoded = await transfer.store_value(self.router.blobs(self.user), encoded, PAYLOAD_INLINE_BYTES_MAX)
         submission = model.turn_submission(
             task, message, user=self.user, thread=thread, arguments=encoded, rewind=rewind
         )
+        submission.message.argument_names.extend(names)
         submission.MergeFrom(options or task_pb2.TaskSubmission())
         submission.is_interactive = True
         if self._retries_when_busy:
             return await self.router.submit_with_retries(submission)
         return await self.router.submit(submission)
+
+    async def _read_arguments(self, turn: str) -> str:
+        """Return a turn's JSON arguments, or "" if they have expired."""
+        try:
+            task = await self.router.get(turn)
+        except TaskNotFound:
+            return ""
+        return await transfer.load_value(self.router.blobs(self.user), task.arguments)
 
     def follow(self, thread: str, after: int) -> AsyncGenerator[task_pb2.TaskUpdate]:
         """Yield the `events` after a position, and drafts, for ever. The thread need not exist yet."""

@@ -102,11 +102,12 @@ class AsyncThreadsClient(Namespace):
             position: The position of the user's message.
             user: The user's id.
             thread: The thread's id.
-            arguments: The handler's other arguments.
+            arguments: The handler's other arguments. Those that you leave out are as in the earlier turn.
             seen: As for `rewind`.
 
         Raises:
             Refused: As for `rewind`.
+            InvalidArguments: You have left out an argument of the earlier turn, and its record has expired.
         """
         calls = self._calls(user)
         outcome = await calls.regenerate(task_name(task), thread, new_rewind(position, seen), arguments=arguments)

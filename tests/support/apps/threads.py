@@ -30,6 +30,12 @@ async def agent(ctx: Context, messages: list[dict[str, Any]]) -> str:
 
 
 @app.task(serial="thread")
+def sign(message: str, name: str = "nobody") -> str:
+    """Show an argument besides the message."""
+    return f"{message}, {name}"
+
+
+@app.task(serial="thread")
 def echo(message: str) -> str:
     """Only return a string, or fail."""
     if message == "crash":

@@ -210,7 +210,7 @@ class Regeneration(Rewind):
     """Rewinds to a message, and answers it again. Repeating the request returns the same turn."""
 
     task: str = Field(min_length=1, description="The task that answers it.")
-    arguments: dict[str, Any] = Field({}, description="The handler's other arguments.")
+    arguments: dict[str, Any] = Field({}, description="The handler's other arguments, if not as in the earlier turn.")
 
 
 class ThreadTitle(BaseModel):

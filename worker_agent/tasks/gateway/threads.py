@@ -248,6 +248,7 @@ def event_json(thread: str, event: ThreadEvent) -> dict[str, Any]:
         field.name: list(value) if field.is_repeated else value for field, value in event.ListFields()
     }
     fields.pop("verdict", None)  # A front end shows what the user wrote.
+    fields.pop("argument_names", None)
     if event.tool_calls:
         fields["tool_calls"] = [
             {"id": each.id, "name": each.name, "arguments": each.arguments} for each in event.tool_calls

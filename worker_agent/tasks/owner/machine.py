@@ -119,7 +119,9 @@ class Owner:
         )
         self.summaries = Summaries(context, table=self.table, outbox=self.outbox, transcripts=self.transcripts)
         self.refusals = Refusals(table=self.table, transcripts=self.transcripts)
-        self.turns = Turns(self.transcripts, summaries=self.summaries, refusals=self.refusals)
+        self.turns = Turns(
+            self.transcripts, summaries=self.summaries, refusals=self.refusals, cluster_version=context.cluster_version
+        )
         self.reasons = Reasons(context, tenants=self.tenants, table=self.table, residents=self.residents)
         self.notices = ChannelNotices(
             context, table=self.table, timers=self.timers, transcripts=self.transcripts, reasons=self.reasons

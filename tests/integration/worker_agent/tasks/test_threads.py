@@ -170,6 +170,20 @@ def test_a_user_edits_regenerates_renames_searches_and_resets(chats: Chats) -> N
     assert other.request("GET", f"/v1/threads/a/search?q=my&user={user.name}").status_code == 403
 
 
+@pytest.mark.parametrize("name_chars", [3, 2_000_000])
+def test_a_regeneration_has_the_arguments_of_the_earlier_turn(chats: Chats, name_chars: int) -> None:
+    """Also with a user's token, and if they are in a blob."""
+    user = chats.user(tasks=["sign"])
+    threads = chats.cluster.client().threads
+    name = "n" * name_chars
+    threads.post("sign", "hi", user=user.name, thread="a", arguments={"name": name}).result(WAIT_S)
+    again = {"task": "sign", "position": 1}
+    regenerated = user.request("POST", "/v1/threads/a/regenerate", json=again).json()
+    assert user.request("POST", "/v1/threads/a/regenerate", json=again).json() == regenerated | {"is_duplicate": True}
+    turn = threads.regenerate("sign", regenerated["position"], user=user.name, thread="a")
+    assert turn.result(WAIT_S) == f"hi, {name}"
+
+
 def test_a_message_of_combining_marks_is_searched(chats: Chats) -> None:
     """Normalizing it in one piece would stop the worker until it has lost its shards."""
     user = chats.user(tasks=["echo"])

@@ -7,10 +7,11 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
+from pydantic import BaseModel
 
 from coordinator.api.v1.thread_pb2 import ThreadMatches
 from coordinator.apps.threads.search import PIECE_CHARS
-from coordinator.common.model.errors import TaskCancelled, TaskFinished
+from coordinator.common.model.errors import InvalidArguments, TaskCancelled, TaskFinished
 from worker_agent import App, Context
 from worker_agent.tasks.owner.threads.search import search_threads
 from worker_agent.testing import AppTester
@@ -31,6 +32,16 @@ async def chat(ctx: Context, message: str) -> str:
         await ctx.thread.reset()
         await ctx.thread.set_title(text)
     return "ok"
+
+
+class Style(BaseModel):
+    tone: str = "plain"
+    words: int = 100
+
+
+@app.task(serial="thread")
+async def write(message: str, language: str = "en", style: Style | None = None) -> list[Any]:
+    return [language, style and style.model_dump(exclude_unset=True)]
 
 
 @app.task
@@ -128,3 +139,33 @@ async def test_a_thread_searches_only_its_own_messages(tester: AppTester) -> Non
         await tester.result(await tester.post(chat, text, user="ann", thread=thread))
     found = await tester.run(find_in_thread, {"thread": "a", "query": "oslo"}, user="ann")
     assert found == ["from Oslo", "to Oslo"]
+
+
+def last_position(tester: AppTester) -> int:
+    return [each.position for each in tester.transcript("a", user="ann") if each.type == "user"][-1]
+
+
+async def regenerate(tester: AppTester, **arguments: Any) -> Any:
+    turn = await tester.regenerate(write, last_position(tester), user="ann", thread="a", arguments=arguments)
+    return await tester.result(turn)
+
+
+async def test_a_regeneration_repeats_the_arguments_that_it_leaves_out(tester: AppTester) -> None:
+    await tester.post(write, "hi", user="ann", thread="a", arguments={"language": "de", "style": Style(words=5)})
+    assert await regenerate(tester) == ["de", {"words": 5}]
+    assert await regenerate(tester, language="fr") == ["fr", {"words": 5}]
+    assert await regenerate(tester, style=None) == ["fr", None]
+
+
+async def test_a_regeneration_takes_no_default_for_an_argument_that_has_expired(tester: AppTester) -> None:
+    def expire(turn: str) -> None:
+        cluster = tester._cluster
+        cluster.driver.apply(cluster.owner.retention.delete, *cluster.find(turn))
+
+    expire(await tester.post(write, "hi", user="ann", thread="a", arguments={"language": "de"}))
+    with pytest.raises(InvalidArguments, match=r"\(language\) are no longer stored"):
+        await regenerate(tester)
+    assert await regenerate(tester, language="de") == ["de", None]
+
+    expire(await tester.post(write, "no arguments", user="ann", thread="a"))
+    assert await regenerate(tester) == ["en", None]

@@ -5,7 +5,7 @@ A thread's head lists a turn from the write that accepts its task until the writ
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 import msgspec
@@ -17,6 +17,7 @@ from coordinator.api.v1.task_pb2 import TASK_STATE_CANCELLED, TASK_STATE_SUCCEED
 from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, TurnRow
 from coordinator.apps.threads import model
 from coordinator.apps.threads.controls import ControlKind
+from coordinator.apps.threads.regeneration import NAMES_VERSION_MIN
 from coordinator.apps.threads.spans import Coverage
 from coordinator.common.model.errors import Overloaded, QueueFull
 from coordinator.features.blobs.reference import parse_reference
@@ -43,10 +44,13 @@ _STEP_NAME_CHARS_MAX = 100
 class Turns:
     """Opens and closes the turns of one shard's threads."""
 
-    def __init__(self, transcripts: Transcripts, *, summaries: Summaries, refusals: Refusals) -> None:
+    def __init__(
+        self, transcripts: Transcripts, *, summaries: Summaries, refusals: Refusals, cluster_version: Callable[[], int]
+    ) -> None:
         self._transcripts = transcripts
         self._summaries = summaries
         self._refusals = refusals
+        self._cluster_version = cluster_version
 
     def begin(
         self,
@@ -69,6 +73,8 @@ class Turns:
         self._transcripts.touch(edit, title="" if control else message.text or message.attachments[0].filename)
         event = ThreadEvent(type="user", id=message.id, text=message.text, attachments=message.attachments)
         event.DiscardUnknownFields()
+        if message.argument_names and self._cluster_version() >= NAMES_VERSION_MIN:
+            event.argument_names.extend(message.argument_names)
         position = head.thread.length + 1
         task.thread_position = position
         if control:
