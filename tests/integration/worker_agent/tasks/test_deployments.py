@@ -93,7 +93,9 @@ def test_a_paused_task_shows_in_the_status_and_finishes_after_a_rollback(cluster
     paid = tmp_path / "paid"
     task.signal("approval", str(paid))
     assert client.tasks.submit("ask", user="bob").result(WAIT_S) == "sent"
-    wait_until(lambda: any("paused" in each and "STEP" in each for each in client.status().problems), "it is a problem")
+    problems = wait_until(lambda: [each for each in client.status().problems if "turns.py:13" in each], "it is shown")
+    assert "paused" in problems[0]
+    assert "STEP" not in problems[0]  # Every role reads the status, and a step's name may have a user's text.
     wait_until(lambda: "waiting, paused" in clusterctl(cluster, f"tasks show {task.id}"), "it is shown")
     difference = task.get().difference
     assert (difference.step, difference.location) == ("STEP", "turns.py:13")
