@@ -78,7 +78,9 @@ def test_the_newest_launch_wins_and_its_output_is_followed(tmp_path: Path) -> No
             assert following.stdout is not None
             word, token = following.stdout.readline().split()
             assert word == "begin"
-            rest, errors = following.communicate(timeout=WAIT_S)
+            following.wait(WAIT_S)
+            # `communicate` would skip a line that `readline` has buffered.
+            rest, errors = following.stdout.read(), following.stderr.read()
         assert (rest, errors, following.returncode) == (f"end {token}\n", "", 0)
         wait_until(lambda: sink.read_text().count("end") >= 3, "three runs that were stopped")
         client.cron.set_paused("tick", True)
