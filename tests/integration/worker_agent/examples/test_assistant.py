@@ -24,6 +24,7 @@ from aiohttp.test_utils import RawTestServer
 from coordinator.common.config.loader import load
 from coordinator.common.config.sdk import BrowserSettings, LlmSettings, WorkspaceSettings
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.cron.codec import declared_job
 from tests.support.cluster import unique_name
 from tests.support.images import PNG
@@ -676,7 +677,7 @@ async def test_a_strangers_words_never_become_the_assistants_or_the_systems(
 
 
 @full
-@pytest.mark.parametrize("answer", [True, False, "yes", None])
+@pytest.mark.parametrize("answer", [True, False, None])
 async def test_mail_is_sent_only_once_the_user_approves_it(
     assistant: Assistant, address: str, servers: MailServers, answer: object
 ) -> None:
@@ -688,6 +689,8 @@ async def test_mail_is_sent_only_once_the_user_approves_it(
     assert assistant.texts("approval") == ["Send this mail?\nTo: Bob@example.com\nSubject: Lunch\n\nTomorrow?"]
     (signal,) = assistant.waits_for(turn)
     await assistant.advance(HOUR_S)
+    with pytest.raises(InvalidRequest, match="send true or false"):
+        await assistant.signal(turn, signal, "yes", sender="user")
     assert not servers.sent
     for _ in range(0 if answer is None else 2):
         await assistant.signal(turn, signal, answer, sender="user")
