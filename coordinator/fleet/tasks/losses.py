@@ -97,7 +97,9 @@ def _describe_hidden_value(model: Any) -> str:
     if excluded:
         return f"{type(model).__name__}.{excluded[0]} is excluded, {advice}"
     private = private_data(model)
-    if not private:
+    # The reader is expected to open its own client. Only an object that compares by value is data.
+    objects = [name for name, value in private_objects(model).items() if _compares_by_value(value)]
+    if not private and not objects:
         return ""
     try:
         # Validation may derive the attribute, and the reader then gets it too.
@@ -105,10 +107,9 @@ def _describe_hidden_value(model: Any) -> str:
     except Exception:  # A validator may need the reader's resources.
         return ""
     restored = private_data(copy)
-    for name, value in private.items():
-        if name not in restored or restored[name] != value:
-            return f"{type(model).__name__}.{name} is private, {advice}"
-    return ""
+    lost = [name for name, value in private.items() if name not in restored or restored[name] != value]
+    lost += [name for name in lost_objects(model, copy) if name in objects]
+    return f"{type(model).__name__}.{lost[0]} is private, {advice}" if lost else ""
 
 
 def excluded_values(model: Any) -> list[str]:
@@ -124,13 +125,44 @@ def excluded_values(model: Any) -> list[str]:
 
 def private_data(model: Any) -> dict[str, Any]:
     """Return the private attributes of a model that hold plain data, and not a client or a link to another model."""
-    if _is_sdk_reply(model):
+    return {name: value for name, value in _private_attributes(model).items() if _is_data(value)}
+
+
+def private_objects(model: Any) -> dict[str, Any]:
+    """Return the private attributes that `private_data` leaves out. They may hold a key, so they are never stored."""
+    return {name: value for name, value in _private_attributes(model).items() if not _is_data(value)}
+
+
+def lost_objects(model: Any, copy: Any) -> list[str]:
+    """Return the names of a model's `private_objects` that its class has not rebuilt in a copy."""
+    rebuilt = _private_attributes(copy)
+    return [name for name, value in private_objects(model).items() if not _can_replace(rebuilt.get(name), value)]
+
+
+def _can_replace(new: object, old: object) -> bool:
+    if type(new) is not type(old):
+        return False
+    if not _compares_by_value(old):
+        return True  # A new lock or client is as good.
+    try:
+        return (new == old) is not False
+    except RecursionError, ValueError:  # A link to the model's parent, or a list of arrays.
+        return True
+
+
+def _compares_by_value(value: object) -> bool:
+    return type(value).__eq__ is not object.__eq__
+
+
+def _private_attributes(model: Any) -> dict[str, Any]:
+    # LiteLLM keeps the request's API key there, and its own code needs these attributes to have their defaults.
+    if type(model).__module__.startswith("litellm."):
         return {}
-    return {name: value for name, value in (model.__pydantic_private__ or {}).items() if _is_data(value)}
+    return model.__pydantic_private__ or {}
 
 
 def _is_sdk_reply(model: Any) -> bool:
-    """Return whether a model allows extra fields, as the providers' replies do. Those may hide an API key."""
+    """Return whether a model allows extra fields, as the providers' replies do."""
     return model.model_extra is not None
 
 

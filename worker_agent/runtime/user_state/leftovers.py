@@ -135,7 +135,8 @@ class TypedRead:
 
     def _same_object(self, value: Any) -> Origin | None:
         if id(value) in self._objects:
-            return self._objects[id(value)][1]
+            _, known = self._objects[id(value)]
+            return known
         origin = getattr(getattr(value, "__pydantic_fields_set__", None), "origin", None)
         return origin if origin and self._by_path.get(origin.path) is origin else None
 

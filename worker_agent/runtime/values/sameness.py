@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 
 from pydantic import BaseModel
 
-from coordinator.fleet.tasks.losses import named_zone, private_data
+from coordinator.fleet.tasks.losses import lost_objects, named_zone, private_data
 from worker_agent.runtime.values.stored_classes import SCALARS
 
 
@@ -39,6 +39,8 @@ def is_identical(restored: Any, value: Any) -> bool:
     if isinstance(value, set | frozenset):
         return _have_same_members(restored, value)
     if isinstance(value, BaseModel):
+        if lost_objects(value, restored):
+            return False
         return is_identical(dict(restored) | private_data(restored), dict(value) | private_data(value))
     if is_dataclass(value):
         return all(is_identical(getattr(restored, each.name), getattr(value, each.name)) for each in fields(value))

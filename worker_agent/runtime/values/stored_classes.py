@@ -13,11 +13,11 @@ import dataclasses
 import sys
 from collections.abc import Callable, Collection
 from enum import Enum, Flag
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from pydantic import AnyUrl, BaseModel
 
-from coordinator.fleet.tasks.losses import excluded_values, private_data
+from coordinator.fleet.tasks.losses import excluded_values, lost_objects, private_data, private_objects, refuses_losses
 from worker_agent.runtime.values.field_changes import RenamedField, follow_renames
 
 SCALARS = frozenset({str, int, float, bool, type(None)})
@@ -164,8 +164,8 @@ class ModelShape(NamedTuple):
     """Its `model_fields_set`."""
     extra: list[str]
     absent: list[str]
-    """The fields that were deleted from the object, as LiteLLM does with empty ones. Also the excluded ones whose
-    values are not stored, so that reading one raises AttributeError instead of giving its default."""
+    """The fields that were deleted from the object, as LiteLLM does with empty ones. Also the excluded fields and
+    private attributes whose values are not stored, so that reading one raises instead of giving its default."""
 
     @classmethod
     def of(cls, model: BaseModel, field_shapes: Any) -> ModelShape:
@@ -176,7 +176,23 @@ class ModelShape(NamedTuple):
             field_shapes=field_shapes,
             given=sorted(model.model_fields_set),
             extra=list(model.__pydantic_extra__ or {}),
-            absent=deleted + excluded_values(model),
+            absent=deleted + excluded_values(model) + _lost_private_objects(model),
+        )
+
+
+def _lost_private_objects(model: BaseModel) -> list[str]:
+    if not private_objects(model) or not refuses_losses.get():
+        return []
+    return lost_objects(model, _construct(type(model), model.model_fields_set, vars(model)))
+
+
+class _PrivateAttributes(dict[str, Any]):
+    """The private attributes of a restored model that lacks some. Pydantic's own error would not say why."""
+
+    def __missing__(self, name: str) -> NoReturn:
+        raise AttributeError(
+            f"the private attribute {name} held an object, which a step's result does not keep; "
+            "use an ordinary field for data, and functools.cached_property for a client or a cache"
         )
 
 
@@ -214,16 +230,24 @@ def construct_model(shape: ModelShape, values: dict[str, Any]) -> BaseModel:
     }
     _check_fields(kind, missing=missing, removed=removed)
     values = {key: value for key, value in values.items() if key not in removed}
-    # The SDKs override this method with one that would convert the values again.
-    construct = vars(BaseModel)["model_construct"].__func__
-    model: BaseModel = construct(kind, given - removed, **values)
+    model = _construct(kind, given - removed, values)
     vars(model).update(values)
-    if model.__pydantic_private__ is not None:
-        model.__pydantic_private__.update(private)
     for key in shape.absent:
         vars(model).pop(key, None)
+    if model.__pydantic_private__ is not None:
+        model.__pydantic_private__.update(private)
+        if model.__pydantic_private__.keys() & shape.absent:
+            kept = {key: value for key, value in model.__pydantic_private__.items() if key not in shape.absent}
+            object.__setattr__(model, "__pydantic_private__", _PrivateAttributes(kept))
     if model.__pydantic_extra__ is not None:
         object.__setattr__(model, "__pydantic_extra__", extra_values)
+    return model
+
+
+def _construct(kind: type[BaseModel], given: set[str], values: dict[str, Any]) -> BaseModel:
+    # The SDKs override this method with one that would convert the values again.
+    construct = vars(BaseModel)["model_construct"].__func__
+    model: BaseModel = construct(kind, given, **values)
     return model
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 from collections import deque
 from copy import deepcopy
 from dataclasses import dataclass
@@ -633,13 +634,67 @@ def scored() -> Scored:
 
 @pytest.mark.parametrize("is_annotated", [False, True])
 def test_a_steps_result_keeps_the_data_in_its_private_attributes(is_annotated: bool) -> None:
-    """One that holds an object, such as a client or the model's parent, gets its default."""
     account = Account(name="Ann")
     account._scores["tea"] = Decimal("0.5")
-    account._owner = account
     _, restored = ResultType.annotated(Account if is_annotated else Any).store(account, "it", 1_000)
     assert (restored._scores, restored._initial, restored._owner) == ({"tea": Decimal("0.5")}, "A", None)
     assert ResultType.annotated(Scored if is_annotated else Any).store(scored(), "it", 1_000)[1] == scored()
+
+
+@dataclass
+class Totals:
+    count: int = 0
+
+
+class Report(BaseModel):
+    name: str = "sales"
+    _source: Any = None
+    _rows: list[Totals] = PrivateAttr(default_factory=list)
+    _totals: Totals = PrivateAttr(default_factory=Totals)
+    _lock: asyncio.Lock = PrivateAttr(default_factory=asyncio.Lock)
+    _pattern: Any = None
+
+    def model_post_init(self, context: Any) -> None:
+        self._pattern = re.compile(self.name)
+
+
+class OpenReport(Report, extra="allow"):
+    pass
+
+
+@pytest.mark.parametrize("kind", [Report, OpenReport])
+@pytest.mark.parametrize("is_annotated", [False, True])
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("_source", Totals(3)), ("_source", object()), ("_rows", [Totals(3)]), ("_totals", Totals(3))],
+)
+def test_a_private_object_of_a_steps_result_is_missing_instead_of_reset(kind, is_annotated, name, value) -> None:
+    """The attributes that the class builds anew stay readable."""
+    report = kind()
+    setattr(report, name, value)
+    _, restored = ResultType.annotated(kind if is_annotated else Any).store(report, "it", 1_000)
+    with pytest.raises(AttributeError, match=f"{name} held an object"):
+        getattr(restored, name)
+    assert isinstance(restored._lock, asyncio.Lock)
+    assert restored._pattern.pattern == "sales"
+    setattr(restored, name, value)
+    assert getattr(restored, name) is value
+
+
+def test_a_model_with_extra_fields_keeps_its_private_data() -> None:
+    report = OpenReport(region="north")
+    report._source = "ledger"
+    _, restored = ResultType.annotated(OpenReport).store(report, "it", 1_000)
+    assert (restored.region, restored._source, restored._totals) == ("north", "ledger", Totals())
+
+
+def test_an_argument_may_leave_out_a_private_client_but_not_private_data() -> None:
+    report = Report()
+    report._source = object()
+    assert json.loads(arguments_to_json({"report": report}))["report"] == {"name": "sales"}
+    report._totals.count = 3
+    with pytest.raises(ValueError, match=r"Report\._totals is private"):
+        arguments_to_json({"report": report})
 
 
 @pytest.mark.parametrize("hint", [Any, Account])

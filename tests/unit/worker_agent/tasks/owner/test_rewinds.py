@@ -13,7 +13,7 @@ from coordinator.api.v1.thread_pb2 import ThreadPage, ThreadRange, ThreadRewind,
 from coordinator.apps.threads.spans import span_of_turns
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import InvalidRequest, Refused, TaskFinished
-from coordinator.common.model.keys import THREAD_PREFIX
+from coordinator.common.model.keys import JOURNAL_PREFIX, THREAD_PREFIX
 from coordinator.common.model.scope import Scope
 from coordinator.fleet.tasks.waits import new_answer
 from tests.support.drivers.owner import Attempt, Fleet, run
@@ -301,6 +301,20 @@ def test_a_summary_of_a_deleted_thread_does_not_reach_its_successor(chat: Chat) 
     chat.talk("one")
     chat.summarize(task, history, "the secret", 1)
     assert chat.texts("all") == ["one", "re one"]
+
+
+def test_deleting_a_thread_deletes_the_journal_of_its_summary(chat: Chat) -> None:
+    def stored() -> bytes:
+        tenant = chat.owner.tenant("ann")
+        return b"".join(tenant.get(each) for each in tenant.keys(JOURNAL_PREFIX, 100_000))
+
+    (task,) = chat.ask_for_summary("one")
+    task.write(steps=[b"the model's words"], lines=[b"the model's words"])
+    chat.summarize(task, chat.read("history"), "S", 1)
+    assert b"the model's words" in stored()
+    chat.owner.thread_deletion.start(chat.owner.tenant("ann"), "a")
+    chat.fleet.wait(1)
+    assert b"the model's words" not in stored()
 
 
 def test_a_summary_task_of_another_pool_is_not_started(chat: Chat) -> None:
