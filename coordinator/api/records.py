@@ -551,6 +551,9 @@ class AppInstance(Record, proto="catalog.AppInstance"):
     """A hash of each definition that it has registered, by name. GetCatalog omits them."""
     orphaned_names: Sequence[str] = field(default_factory=list)
     """Set by the masters: the names that it should register again, because their definitions' instances are gone."""
+    critical_address: str = ""
+    """host:port of its gateway's critical entrance, which has the same TLS; empty for none, and below cluster
+    version 3."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -587,6 +590,8 @@ class Catalog(Record, proto="catalog.Catalog"):
     """Changes whenever users' data may have gone back in time: at a restore, and at a shard's lossy recovery."""
     releases: Mapping[str, int] = field(default_factory=dict)
     """The number of each deployed app's current release."""
+    cluster_version: int = 0
+    """The cluster version, or 0 if that is below 3."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -26,7 +26,7 @@ from coordinator.api.v1 import cluster_pb2 as coordinator_dot_api_dot_v1_dot_clu
 from coordinator.api.v1 import enrolment_types_pb2 as coordinator_dot_api_dot_v1_dot_enrolment__types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/catalog.proto\x12\x0e\x63oordinator.v1\x1a coordinator/api/v1/cluster.proto\x1a(coordinator/api/v1/enrolment_types.proto\"\xdd\x01\n\nTaskTraits\x12\x14\n\x0chas_own_line\x18\x01 \x01(\x08\x12\x18\n\x10outlasts_outages\x18\x02 \x01(\x08\x12\"\n\x1ais_refused_while_suspended\x18\x03 \x01(\x08\x12\x17\n\x0f\x64\x65livers_thread\x18\x04 \x01(\t\x12\x1a\n\x12summarizes_threads\x18\x05 \x01(\x08\x12\x1d\n\x15ignores_thread_header\x18\x06 \x01(\x08\x12\x12\n\nis_guarded\x18\x07 \x01(\x08\x12\x13\n\x0bis_listener\x18\x08 \x01(\x08\"\xe1\x03\n\x0eTaskDefinition\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12.\n\x08priority\x18\x03 \x01(\x0e\x32\x1c.coordinator.v1.TaskPriority\x12\x0e\n\x06serial\x18\x04 \x01(\x08\x12\x14\n\x0c\x61ttempts_max\x18\x05 \x01(\r\x12\x11\n\ttimeout_s\x18\x06 \x01(\x01\x12\x18\n\x10\x61rguments_schema\x18\x07 \x01(\t\x12\x15\n\rresult_schema\x18\x08 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\t \x01(\t\x12\x12\n\ncross_user\x18\n \x01(\x08\x12\'\n\x07on_busy\x18\x0b \x01(\x0e\x32\x16.coordinator.v1.OnBusy\x12\x0c\n\x04\x63hat\x18\x0c \x01(\x08\x12\x0b\n\x03mcp\x18\r \x01(\t\x12\x1b\n\x13is_serial_in_thread\x18\x0e \x01(\x08\x12\x1a\n\x12resident_memory_mb\x18\x0f \x01(\r\x12*\n\x06traits\x18\x10 \x01(\x0b\x32\x1a.coordinator.v1.TaskTraits\x12,\n\x07notices\x18\x11 \x01(\x0b\x32\x1b.coordinator.v1.TaskNotices\x12\x0c\n\x04loop\x18\x12 \x01(\t\x12\x0b\n\x03\x61pp\x18\x13 \x01(\t\"@\n\rPipelineStage\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x11\n\tparameter\x18\x02 \x01(\t\x12\x0e\n\x06\x62uffer\x18\x03 \x01(\r\"\xa3\x01\n\x12PipelineDefinition\x12\x0c\n\x04name\x18\x01 \x01(\t\x12-\n\x06stages\x18\x02 \x03(\x0b\x32\x1d.coordinator.v1.PipelineStage\x12.\n\x08priority\x18\x03 \x01(\x0e\x32\x1c.coordinator.v1.TaskPriority\x12\x13\n\x0b\x64\x65scription\x18\x04 \x01(\t\x12\x0b\n\x03\x61pp\x18\x05 \x01(\t\"\x91\x04\n\x0b\x41ppInstance\x12\n\n\x02id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12\x0b\n\x03\x61pp\x18\x03 \x01(\t\x12\x35\n\x05slots\x18\x04 \x03(\x0b\x32&.coordinator.v1.AppInstance.SlotsEntry\x12\x17\n\x0fgateway_address\x18\x05 \x01(\t\x12\x13\n\x0bgateway_tls\x18\x06 \x01(\x08\x12\x13\n\x0bis_draining\x18\x07 \x01(\x08\x12\x10\n\x08is_alive\x18\x08 \x01(\x08\x12\x0e\n\x06weight\x18\t \x01(\x01\x12\x18\n\x10refuses_webhooks\x18\n \x01(\x08\x12\x35\n\x0e\x63\x61\x63he_switches\x18\x0b \x01(\x0b\x32\x1d.coordinator.v1.CacheSwitches\x12\x17\n\x0frestart_unix_ms\x18\x0c \x01(\x03\x12N\n\x12\x64\x65\x66inition_digests\x18\r \x03(\x0b\x32\x32.coordinator.v1.AppInstance.DefinitionDigestsEntry\x12\x16\n\x0eorphaned_names\x18\x0e \x03(\t\x1a,\n\nSlotsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a\x38\n\x16\x44\x65\x66initionDigestsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01\"L\n\rCacheSwitches\x12\x10\n\x08\x63ompress\x18\x01 \x01(\x08\x12\x14\n\x0cwrite_behind\x18\x02 \x01(\x08\x12\x13\n\x0bmore_memory\x18\x03 \x01(\x08\"d\n\x04Loop\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x0c\n\x04\x63ron\x18\x02 \x01(\t\x12\x10\n\x08timezone\x18\x03 \x01(\t\x12.\n\x08priority\x18\x04 \x01(\x0e\x32\x1c.coordinator.v1.TaskPriority\"\xbb\x05\n\x07\x43\x61talog\x12\x31\n\x05tasks\x18\x01 \x03(\x0b\x32\".coordinator.v1.Catalog.TasksEntry\x12\x39\n\tpipelines\x18\x02 \x03(\x0b\x32&.coordinator.v1.Catalog.PipelinesEntry\x12\x39\n\tinstances\x18\x03 \x03(\x0b\x32&.coordinator.v1.Catalog.InstancesEntry\x12\r\n\x05pools\x18\x04 \x03(\t\x12\x31\n\x05loops\x18\x05 \x03(\x0b\x32\".coordinator.v1.Catalog.LoopsEntry\x12\x12\n\nis_on_hold\x18\x06 \x01(\x08\x12\x10\n\x08timeline\x18\x07 \x01(\x06\x12\x37\n\x08releases\x18\x08 \x03(\x0b\x32%.coordinator.v1.Catalog.ReleasesEntry\x1aL\n\nTasksEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12-\n\x05value\x18\x02 \x01(\x0b\x32\x1e.coordinator.v1.TaskDefinition:\x02\x38\x01\x1aT\n\x0ePipelinesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x31\n\x05value\x18\x02 \x01(\x0b\x32\".coordinator.v1.PipelineDefinition:\x02\x38\x01\x1aM\n\x0eInstancesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12*\n\x05value\x18\x02 \x01(\x0b\x32\x1b.coordinator.v1.AppInstance:\x02\x38\x01\x1a\x42\n\nLoopsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12#\n\x05value\x18\x02 \x01(\x0b\x32\x14.coordinator.v1.Loop:\x02\x38\x01\x1a/\n\rReleasesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"q\n\x11GetCatalogRequest\x12\x30\n\x0b\x63onsistency\x18\x01 \x01(\x0e\x32\x1b.coordinator.v1.Consistency\x12\x15\n\rknown_version\x18\x02 \x01(\x04\x12\x13\n\x0binstance_id\x18\x03 \x01(\t\"_\n\x12GetCatalogResponse\x12(\n\x07\x63\x61talog\x18\x01 \x01(\x0b\x32\x17.coordinator.v1.Catalog\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\"\xdb\x01\n\x12RegisterAppRequest\x12-\n\x08instance\x18\x01 \x01(\x0b\x32\x1b.coordinator.v1.AppInstance\x12-\n\x05tasks\x18\x02 \x03(\x0b\x32\x1e.coordinator.v1.TaskDefinition\x12\x35\n\tpipelines\x18\x03 \x03(\x0b\x32\".coordinator.v1.PipelineDefinition\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x1c\n\x14unless_healthy_pools\x18\x05 \x03(\t\"\x15\n\x13RegisterAppResponse\"\x1e\n\x0ePoolDefinition\x12\x0c\n\x04name\x18\x01 \x01(\t\"v\n\x0bRegisterApp\x12/\n\x03\x61pp\x18\x01 \x01(\x0b\x32\".coordinator.v1.RegisterAppRequest\x12\x36\n\x0b\x63onstraints\x18\x02 \x01(\x0b\x32!.coordinator.v1.WorkerConstraints\"=\n\x18\x44\x65leteDefinitionsRequest\x12\r\n\x05names\x18\x01 \x03(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x1b\n\x19\x44\x65leteDefinitionsResponse\"R\n\x0bTaskNotices\x12\x10\n\x08provider\x18\x01 \x01(\t\x12\x0e\n\x06paused\x18\x02 \x01(\t\x12\x13\n\x0bover_budget\x18\x03 \x01(\t\x12\x0c\n\x04\x62usy\x18\x04 \x01(\t*\xc7\x01\n\x0cTaskPriority\x12\x1d\n\x19TASK_PRIORITY_UNSPECIFIED\x10\x00\x12\x14\n\x10TASK_PRIORITY_P0\x10\x01\x12\x14\n\x10TASK_PRIORITY_P1\x10\x02\x12\x14\n\x10TASK_PRIORITY_P2\x10\x03\x12\x14\n\x10TASK_PRIORITY_P3\x10\x04\x12\x14\n\x10TASK_PRIORITY_P4\x10\x05\x12\x14\n\x10TASK_PRIORITY_P5\x10\x06\x12\x14\n\x10TASK_PRIORITY_P6\x10\x07*K\n\x06OnBusy\x12\x17\n\x13ON_BUSY_UNSPECIFIED\x10\x00\x12\x11\n\rON_BUSY_QUEUE\x10\x01\x12\x15\n\x11ON_BUSY_INTERRUPT\x10\x02\x32\xac\x02\n\x0e\x43\x61talogService\x12X\n\nGetCatalog\x12!.coordinator.v1.GetCatalogRequest\x1a\".coordinator.v1.GetCatalogResponse\"\x03\x90\x02\x01\x12V\n\x0bRegisterApp\x12\".coordinator.v1.RegisterAppRequest\x1a#.coordinator.v1.RegisterAppResponse\x12h\n\x11\x44\x65leteDefinitions\x12(.coordinator.v1.DeleteDefinitionsRequest\x1a).coordinator.v1.DeleteDefinitionsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/catalog.proto\x12\x0e\x63oordinator.v1\x1a coordinator/api/v1/cluster.proto\x1a(coordinator/api/v1/enrolment_types.proto\"\xdd\x01\n\nTaskTraits\x12\x14\n\x0chas_own_line\x18\x01 \x01(\x08\x12\x18\n\x10outlasts_outages\x18\x02 \x01(\x08\x12\"\n\x1ais_refused_while_suspended\x18\x03 \x01(\x08\x12\x17\n\x0f\x64\x65livers_thread\x18\x04 \x01(\t\x12\x1a\n\x12summarizes_threads\x18\x05 \x01(\x08\x12\x1d\n\x15ignores_thread_header\x18\x06 \x01(\x08\x12\x12\n\nis_guarded\x18\x07 \x01(\x08\x12\x13\n\x0bis_listener\x18\x08 \x01(\x08\"\xe1\x03\n\x0eTaskDefinition\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04pool\x18\x02 \x01(\t\x12.\n\x08priority\x18\x03 \x01(\x0e\x32\x1c.coordinator.v1.TaskPriority\x12\x0e\n\x06serial\x18\x04 \x01(\x08\x12\x14\n\x0c\x61ttempts_max\x18\x05 \x01(\r\x12\x11\n\ttimeout_s\x18\x06 \x01(\x01\x12\x18\n\x10\x61rguments_schema\x18\x07 \x01(\t\x12\x15\n\rresult_schema\x18\x08 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\t \x01(\t\x12\x12\n\ncross_user\x18\n \x01(\x08\x12\'\n\x07on_busy\x18\x0b \x01(\x0e\x32\x16.coordinator.v1.OnBusy\x12\x0c\n\x04\x63hat\x18\x0c \x01(\x08\x12\x0b\n\x03mcp\x18\r \x01(\t\x12\x1b\n\x13is_serial_in_thread\x18\x0e \x01(\x08\x12\x1a\n\x12resident_memory_mb\x18\x0f \x01(\r\x12*\n\x06traits\x18\x10 \x01(\x0b\x32\x1a.coordinator.v1.TaskTraits\x12,\n\x07notices\x18\x11 \x01(\x0b\x32\x1b.coordinator.v1.TaskNotices\x12\x0c\n\x04loop\x18\x12 \x01(\t\x12\x0b\n\x03\x61pp\x18\x13 \x01(\t\"@\n\rPipelineStage\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x11\n\tparameter\x18\x02 \x01(\t\x12\x0e\n\x06\x62uffer\x18\x03 \x01(\r\"\xa3\x01\n\x12PipelineDefinition\x12\x0c\n\x04name\x18\x01 \x01(\t\x12-\n\x06stages\x18\x02 \x03(\x0b\x32\x1d.coordinator.v1.PipelineStage\x12.\n\x08priority\x18\x03 \x01(\x0e\x32\x1c.coordinator.v1.TaskPriority\x12\x13\n\x0b\x64\x65scription\x18\x04 \x01(\t\x12\x0b\n\x03\x61pp\x18\x05 \x01(\t\"\xab\x04\n\x0b\x41ppInstance\x12\n\n\x02id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12\x0b\n\x03\x61pp\x18\x03 \x01(\t\x12\x35\n\x05slots\x18\x04 \x03(\x0b\x32&.coordinator.v1.AppInstance.SlotsEntry\x12\x17\n\x0fgateway_address\x18\x05 \x01(\t\x12\x13\n\x0bgateway_tls\x18\x06 \x01(\x08\x12\x13\n\x0bis_draining\x18\x07 \x01(\x08\x12\x10\n\x08is_alive\x18\x08 \x01(\x08\x12\x0e\n\x06weight\x18\t \x01(\x01\x12\x18\n\x10refuses_webhooks\x18\n \x01(\x08\x12\x35\n\x0e\x63\x61\x63he_switches\x18\x0b \x01(\x0b\x32\x1d.coordinator.v1.CacheSwitches\x12\x17\n\x0frestart_unix_ms\x18\x0c \x01(\x03\x12N\n\x12\x64\x65\x66inition_digests\x18\r \x03(\x0b\x32\x32.coordinator.v1.AppInstance.DefinitionDigestsEntry\x12\x16\n\x0eorphaned_names\x18\x0e \x03(\t\x12\x18\n\x10\x63ritical_address\x18\x0f \x01(\t\x1a,\n\nSlotsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a\x38\n\x16\x44\x65\x66initionDigestsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x06:\x02\x38\x01\"L\n\rCacheSwitches\x12\x10\n\x08\x63ompress\x18\x01 \x01(\x08\x12\x14\n\x0cwrite_behind\x18\x02 \x01(\x08\x12\x13\n\x0bmore_memory\x18\x03 \x01(\x08\"d\n\x04Loop\x12\x0c\n\x04task\x18\x01 \x01(\t\x12\x0c\n\x04\x63ron\x18\x02 \x01(\t\x12\x10\n\x08timezone\x18\x03 \x01(\t\x12.\n\x08priority\x18\x04 \x01(\x0e\x32\x1c.coordinator.v1.TaskPriority\"\xd4\x05\n\x07\x43\x61talog\x12\x31\n\x05tasks\x18\x01 \x03(\x0b\x32\".coordinator.v1.Catalog.TasksEntry\x12\x39\n\tpipelines\x18\x02 \x03(\x0b\x32&.coordinator.v1.Catalog.PipelinesEntry\x12\x39\n\tinstances\x18\x03 \x03(\x0b\x32&.coordinator.v1.Catalog.InstancesEntry\x12\r\n\x05pools\x18\x04 \x03(\t\x12\x31\n\x05loops\x18\x05 \x03(\x0b\x32\".coordinator.v1.Catalog.LoopsEntry\x12\x12\n\nis_on_hold\x18\x06 \x01(\x08\x12\x10\n\x08timeline\x18\x07 \x01(\x06\x12\x37\n\x08releases\x18\x08 \x03(\x0b\x32%.coordinator.v1.Catalog.ReleasesEntry\x12\x17\n\x0f\x63luster_version\x18\t \x01(\r\x1aL\n\nTasksEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12-\n\x05value\x18\x02 \x01(\x0b\x32\x1e.coordinator.v1.TaskDefinition:\x02\x38\x01\x1aT\n\x0ePipelinesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x31\n\x05value\x18\x02 \x01(\x0b\x32\".coordinator.v1.PipelineDefinition:\x02\x38\x01\x1aM\n\x0eInstancesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12*\n\x05value\x18\x02 \x01(\x0b\x32\x1b.coordinator.v1.AppInstance:\x02\x38\x01\x1a\x42\n\nLoopsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12#\n\x05value\x18\x02 \x01(\x0b\x32\x14.coordinator.v1.Loop:\x02\x38\x01\x1a/\n\rReleasesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"q\n\x11GetCatalogRequest\x12\x30\n\x0b\x63onsistency\x18\x01 \x01(\x0e\x32\x1b.coordinator.v1.Consistency\x12\x15\n\rknown_version\x18\x02 \x01(\x04\x12\x13\n\x0binstance_id\x18\x03 \x01(\t\"_\n\x12GetCatalogResponse\x12(\n\x07\x63\x61talog\x18\x01 \x01(\x0b\x32\x17.coordinator.v1.Catalog\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\"\xdb\x01\n\x12RegisterAppRequest\x12-\n\x08instance\x18\x01 \x01(\x0b\x32\x1b.coordinator.v1.AppInstance\x12-\n\x05tasks\x18\x02 \x03(\x0b\x32\x1e.coordinator.v1.TaskDefinition\x12\x35\n\tpipelines\x18\x03 \x03(\x0b\x32\".coordinator.v1.PipelineDefinition\x12\x12\n\nrequest_id\x18\x04 \x01(\t\x12\x1c\n\x14unless_healthy_pools\x18\x05 \x03(\t\"\x15\n\x13RegisterAppResponse\"\x1e\n\x0ePoolDefinition\x12\x0c\n\x04name\x18\x01 \x01(\t\"v\n\x0bRegisterApp\x12/\n\x03\x61pp\x18\x01 \x01(\x0b\x32\".coordinator.v1.RegisterAppRequest\x12\x36\n\x0b\x63onstraints\x18\x02 \x01(\x0b\x32!.coordinator.v1.WorkerConstraints\"=\n\x18\x44\x65leteDefinitionsRequest\x12\r\n\x05names\x18\x01 \x03(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x1b\n\x19\x44\x65leteDefinitionsResponse\"R\n\x0bTaskNotices\x12\x10\n\x08provider\x18\x01 \x01(\t\x12\x0e\n\x06paused\x18\x02 \x01(\t\x12\x13\n\x0bover_budget\x18\x03 \x01(\t\x12\x0c\n\x04\x62usy\x18\x04 \x01(\t*\xc7\x01\n\x0cTaskPriority\x12\x1d\n\x19TASK_PRIORITY_UNSPECIFIED\x10\x00\x12\x14\n\x10TASK_PRIORITY_P0\x10\x01\x12\x14\n\x10TASK_PRIORITY_P1\x10\x02\x12\x14\n\x10TASK_PRIORITY_P2\x10\x03\x12\x14\n\x10TASK_PRIORITY_P3\x10\x04\x12\x14\n\x10TASK_PRIORITY_P4\x10\x05\x12\x14\n\x10TASK_PRIORITY_P5\x10\x06\x12\x14\n\x10TASK_PRIORITY_P6\x10\x07*K\n\x06OnBusy\x12\x17\n\x13ON_BUSY_UNSPECIFIED\x10\x00\x12\x11\n\rON_BUSY_QUEUE\x10\x01\x12\x15\n\x11ON_BUSY_INTERRUPT\x10\x02\x32\xac\x02\n\x0e\x43\x61talogService\x12X\n\nGetCatalog\x12!.coordinator.v1.GetCatalogRequest\x1a\".coordinator.v1.GetCatalogResponse\"\x03\x90\x02\x01\x12V\n\x0bRegisterApp\x12\".coordinator.v1.RegisterAppRequest\x1a#.coordinator.v1.RegisterAppResponse\x12h\n\x11\x44\x65leteDefinitions\x12(.coordinator.v1.DeleteDefinitionsRequest\x1a).coordinator.v1.DeleteDefinitionsResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -49,10 +49,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CATALOG_RELEASESENTRY']._serialized_options = b'8\001'
   _globals['_CATALOGSERVICE'].methods_by_name['GetCatalog']._loaded_options = None
   _globals['_CATALOGSERVICE'].methods_by_name['GetCatalog']._serialized_options = b'\220\002\001'
-  _globals['_TASKPRIORITY']._serialized_start=3268
-  _globals['_TASKPRIORITY']._serialized_end=3467
-  _globals['_ONBUSY']._serialized_start=3469
-  _globals['_ONBUSY']._serialized_end=3544
+  _globals['_TASKPRIORITY']._serialized_start=3319
+  _globals['_TASKPRIORITY']._serialized_end=3518
+  _globals['_ONBUSY']._serialized_start=3520
+  _globals['_ONBUSY']._serialized_end=3595
   _globals['_TASKTRAITS']._serialized_start=129
   _globals['_TASKTRAITS']._serialized_end=350
   _globals['_TASKDEFINITION']._serialized_start=353
@@ -62,45 +62,45 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PIPELINEDEFINITION']._serialized_start=903
   _globals['_PIPELINEDEFINITION']._serialized_end=1066
   _globals['_APPINSTANCE']._serialized_start=1069
-  _globals['_APPINSTANCE']._serialized_end=1598
-  _globals['_APPINSTANCE_SLOTSENTRY']._serialized_start=1496
-  _globals['_APPINSTANCE_SLOTSENTRY']._serialized_end=1540
-  _globals['_APPINSTANCE_DEFINITIONDIGESTSENTRY']._serialized_start=1542
-  _globals['_APPINSTANCE_DEFINITIONDIGESTSENTRY']._serialized_end=1598
-  _globals['_CACHESWITCHES']._serialized_start=1600
-  _globals['_CACHESWITCHES']._serialized_end=1676
-  _globals['_LOOP']._serialized_start=1678
-  _globals['_LOOP']._serialized_end=1778
-  _globals['_CATALOG']._serialized_start=1781
-  _globals['_CATALOG']._serialized_end=2480
-  _globals['_CATALOG_TASKSENTRY']._serialized_start=2122
-  _globals['_CATALOG_TASKSENTRY']._serialized_end=2198
-  _globals['_CATALOG_PIPELINESENTRY']._serialized_start=2200
-  _globals['_CATALOG_PIPELINESENTRY']._serialized_end=2284
-  _globals['_CATALOG_INSTANCESENTRY']._serialized_start=2286
-  _globals['_CATALOG_INSTANCESENTRY']._serialized_end=2363
-  _globals['_CATALOG_LOOPSENTRY']._serialized_start=2365
-  _globals['_CATALOG_LOOPSENTRY']._serialized_end=2431
-  _globals['_CATALOG_RELEASESENTRY']._serialized_start=2433
-  _globals['_CATALOG_RELEASESENTRY']._serialized_end=2480
-  _globals['_GETCATALOGREQUEST']._serialized_start=2482
-  _globals['_GETCATALOGREQUEST']._serialized_end=2595
-  _globals['_GETCATALOGRESPONSE']._serialized_start=2597
-  _globals['_GETCATALOGRESPONSE']._serialized_end=2692
-  _globals['_REGISTERAPPREQUEST']._serialized_start=2695
-  _globals['_REGISTERAPPREQUEST']._serialized_end=2914
-  _globals['_REGISTERAPPRESPONSE']._serialized_start=2916
-  _globals['_REGISTERAPPRESPONSE']._serialized_end=2937
-  _globals['_POOLDEFINITION']._serialized_start=2939
-  _globals['_POOLDEFINITION']._serialized_end=2969
-  _globals['_REGISTERAPP']._serialized_start=2971
-  _globals['_REGISTERAPP']._serialized_end=3089
-  _globals['_DELETEDEFINITIONSREQUEST']._serialized_start=3091
-  _globals['_DELETEDEFINITIONSREQUEST']._serialized_end=3152
-  _globals['_DELETEDEFINITIONSRESPONSE']._serialized_start=3154
-  _globals['_DELETEDEFINITIONSRESPONSE']._serialized_end=3181
-  _globals['_TASKNOTICES']._serialized_start=3183
-  _globals['_TASKNOTICES']._serialized_end=3265
-  _globals['_CATALOGSERVICE']._serialized_start=3547
-  _globals['_CATALOGSERVICE']._serialized_end=3847
+  _globals['_APPINSTANCE']._serialized_end=1624
+  _globals['_APPINSTANCE_SLOTSENTRY']._serialized_start=1522
+  _globals['_APPINSTANCE_SLOTSENTRY']._serialized_end=1566
+  _globals['_APPINSTANCE_DEFINITIONDIGESTSENTRY']._serialized_start=1568
+  _globals['_APPINSTANCE_DEFINITIONDIGESTSENTRY']._serialized_end=1624
+  _globals['_CACHESWITCHES']._serialized_start=1626
+  _globals['_CACHESWITCHES']._serialized_end=1702
+  _globals['_LOOP']._serialized_start=1704
+  _globals['_LOOP']._serialized_end=1804
+  _globals['_CATALOG']._serialized_start=1807
+  _globals['_CATALOG']._serialized_end=2531
+  _globals['_CATALOG_TASKSENTRY']._serialized_start=2173
+  _globals['_CATALOG_TASKSENTRY']._serialized_end=2249
+  _globals['_CATALOG_PIPELINESENTRY']._serialized_start=2251
+  _globals['_CATALOG_PIPELINESENTRY']._serialized_end=2335
+  _globals['_CATALOG_INSTANCESENTRY']._serialized_start=2337
+  _globals['_CATALOG_INSTANCESENTRY']._serialized_end=2414
+  _globals['_CATALOG_LOOPSENTRY']._serialized_start=2416
+  _globals['_CATALOG_LOOPSENTRY']._serialized_end=2482
+  _globals['_CATALOG_RELEASESENTRY']._serialized_start=2484
+  _globals['_CATALOG_RELEASESENTRY']._serialized_end=2531
+  _globals['_GETCATALOGREQUEST']._serialized_start=2533
+  _globals['_GETCATALOGREQUEST']._serialized_end=2646
+  _globals['_GETCATALOGRESPONSE']._serialized_start=2648
+  _globals['_GETCATALOGRESPONSE']._serialized_end=2743
+  _globals['_REGISTERAPPREQUEST']._serialized_start=2746
+  _globals['_REGISTERAPPREQUEST']._serialized_end=2965
+  _globals['_REGISTERAPPRESPONSE']._serialized_start=2967
+  _globals['_REGISTERAPPRESPONSE']._serialized_end=2988
+  _globals['_POOLDEFINITION']._serialized_start=2990
+  _globals['_POOLDEFINITION']._serialized_end=3020
+  _globals['_REGISTERAPP']._serialized_start=3022
+  _globals['_REGISTERAPP']._serialized_end=3140
+  _globals['_DELETEDEFINITIONSREQUEST']._serialized_start=3142
+  _globals['_DELETEDEFINITIONSREQUEST']._serialized_end=3203
+  _globals['_DELETEDEFINITIONSRESPONSE']._serialized_start=3205
+  _globals['_DELETEDEFINITIONSRESPONSE']._serialized_end=3232
+  _globals['_TASKNOTICES']._serialized_start=3234
+  _globals['_TASKNOTICES']._serialized_end=3316
+  _globals['_CATALOGSERVICE']._serialized_start=3598
+  _globals['_CATALOGSERVICE']._serialized_end=3898
 # @@protoc_insertion_point(module_scope)

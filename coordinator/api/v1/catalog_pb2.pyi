@@ -374,6 +374,7 @@ class AppInstance(_message.Message):
     RESTART_UNIX_MS_FIELD_NUMBER: _builtins.int
     DEFINITION_DIGESTS_FIELD_NUMBER: _builtins.int
     ORPHANED_NAMES_FIELD_NUMBER: _builtins.int
+    CRITICAL_ADDRESS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The worker id."""
     incarnation: _builtins.str
@@ -394,6 +395,8 @@ class AppInstance(_message.Message):
     """Its app has webhooks or connections, whose requests its gateway would refuse for lack of `cross_user_instances`."""
     restart_unix_ms: _builtins.int
     """Set by the masters: when they last asked this incarnation to replace its handler processes."""
+    critical_address: _builtins.str
+    """host:port of its gateway's critical entrance, which has the same TLS; empty for none, and below cluster version 3."""
     @_builtins.property
     def slots(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Slots by pool name."""
@@ -427,10 +430,11 @@ class AppInstance(_message.Message):
         restart_unix_ms: _builtins.int = ...,
         definition_digests: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         orphaned_names: _abc.Iterable[_builtins.str] | None = ...,
+        critical_address: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cache_switches", b"cache_switches"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "cache_switches", b"cache_switches", "definition_digests", b"definition_digests", "gateway_address", b"gateway_address", "gateway_tls", b"gateway_tls", "id", b"id", "incarnation", b"incarnation", "is_alive", b"is_alive", "is_draining", b"is_draining", "orphaned_names", b"orphaned_names", "refuses_webhooks", b"refuses_webhooks", "restart_unix_ms", b"restart_unix_ms", "slots", b"slots", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "cache_switches", b"cache_switches", "critical_address", b"critical_address", "definition_digests", b"definition_digests", "gateway_address", b"gateway_address", "gateway_tls", b"gateway_tls", "id", b"id", "incarnation", b"incarnation", "is_alive", b"is_alive", "is_draining", b"is_draining", "orphaned_names", b"orphaned_names", "refuses_webhooks", b"refuses_webhooks", "restart_unix_ms", b"restart_unix_ms", "slots", b"slots", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -618,10 +622,13 @@ class Catalog(_message.Message):
     IS_ON_HOLD_FIELD_NUMBER: _builtins.int
     TIMELINE_FIELD_NUMBER: _builtins.int
     RELEASES_FIELD_NUMBER: _builtins.int
+    CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     is_on_hold: _builtins.bool
     """`Settings.is_on_hold`: start no task, fire no timer and consume no source."""
     timeline: _builtins.int
     """Changes whenever users' data may have gone back in time: at a restore, and at a shard's lossy recovery."""
+    cluster_version: _builtins.int
+    """The cluster version, or 0 if that is below 3."""
     @_builtins.property
     def tasks(self) -> _containers.MessageMap[_builtins.str, Global___TaskDefinition]:
         """By name."""
@@ -657,10 +664,11 @@ class Catalog(_message.Message):
         is_on_hold: _builtins.bool = ...,
         timeline: _builtins.int = ...,
         releases: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        cluster_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "is_on_hold", b"is_on_hold", "loops", b"loops", "pipelines", b"pipelines", "pools", b"pools", "releases", b"releases", "tasks", b"tasks", "timeline", b"timeline"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_version", b"cluster_version", "instances", b"instances", "is_on_hold", b"is_on_hold", "loops", b"loops", "pipelines", b"pipelines", "pools", b"pools", "releases", b"releases", "tasks", b"tasks", "timeline", b"timeline"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

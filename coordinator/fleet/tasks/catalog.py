@@ -33,6 +33,7 @@ from coordinator.api.v1.catalog_pb2 import (
     TaskDefinition,
 )
 from coordinator.common.model import NodeState
+from coordinator.common.model.cluster_version import WORKERS_VERSION_MIN
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.model.formatting import format_names
 from coordinator.common.model.options import check_id
@@ -110,6 +111,8 @@ def build_catalog(state: State) -> Catalog:
         is_on_hold=state.settings.is_on_hold,
         timeline=xxh3_64_intdigest(state.cluster_id.encode(), seed=state.lossy_recoveries),
         releases=dict(RELEASE_NUMBERS.of(state)),
+        # Older masters must build the same catalog, because workers compare its digest.
+        cluster_version=state.cluster_version if state.cluster_version >= WORKERS_VERSION_MIN else 0,
     )
     for name in abandoned_names(catalog.tasks, catalog.pipelines, present_instances(state), _deployed(state)):
         del (catalog.tasks if name in catalog.tasks else catalog.pipelines)[name]
@@ -126,6 +129,8 @@ def check_registration(app: RegisterAppRequest) -> None:
     """Raise Refused if a registration is invalid, regardless of the catalog's contents."""
     if (size := app.ByteSize()) > REGISTRATION_BYTES_MAX:
         raise _invalid(f"the definitions have {size} bytes; shorten schemas and docstrings to {REGISTRATION_BYTES_MAX}")
+    if app.instance.critical_address and not app.instance.gateway_address:  # A worker's constraints may forbid both.
+        raise _invalid("the instance has a critical_address but no gateway_address; set both or neither")
     definitions: list[TaskDefinition | PipelineDefinition] = [*app.tasks, *app.pipelines]
     counts = Counter(definition.name for definition in definitions)
     for kind, names in (("worker id", [app.instance.id]), ("name", list(counts)), ("pool", pool_names(app))):

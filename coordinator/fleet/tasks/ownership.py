@@ -222,14 +222,18 @@ def restoration(registered: RegisterAppRequest, catalog: Catalog) -> RegisterApp
         current = catalog.tasks.get(name := definition.name) or catalog.pipelines.get(name)
         return name in listed.orphaned_names and _pool_of(definition, own) in listed.slots and definition != current
 
-    request = RegisterAppRequest(
-        instance=registered.instance,
-        tasks=filter(is_due, registered.tasks),
-        pipelines=filter(is_due, registered.pipelines),
-    )
+    request = instance_update(registered.instance, listed)
+    request.tasks.extend(filter(is_due, registered.tasks))
+    request.pipelines.extend(filter(is_due, registered.pipelines))
+    return request if request.tasks or request.pipelines else None
+
+
+def instance_update(instance: AppInstance, listed: AppInstance) -> RegisterAppRequest:
+    """Return a request without definitions, which keeps what the masters have set in the instance's entry."""
+    request = RegisterAppRequest(instance=instance)
     request.instance.cache_switches.CopyFrom(listed.cache_switches)
     request.instance.restart_unix_ms = listed.restart_unix_ms
-    return request if request.tasks or request.pipelines else None
+    return request
 
 
 def _digest(definition: TaskDefinition | PipelineDefinition) -> int:

@@ -72,6 +72,7 @@ class CatalogService(CatalogServiceServicer):
             state.settings.cron_paused,
             state.settings.is_on_hold,
             state.cluster_id,
+            state.cluster_version,
             state.lossy_recoveries,
             *(table.of(state) for table in tables),
         )

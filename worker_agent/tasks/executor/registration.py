@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from copy import copy
 
 from coordinator.api.v1.catalog_pb2 import AppInstance, RegisterAppRequest
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
@@ -16,12 +17,13 @@ from coordinator.client import AsyncClusterClient
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import ConfigError, CoordinatorError, DefiniteError, Unreachable
 from coordinator.common.runtime.backoff import Backoff
-from coordinator.fleet.tasks.ownership import changed_pools, own_part, restoration
+from coordinator.fleet.tasks.ownership import changed_pools, instance_update, own_part, restoration
 from worker_agent.tasks.executor.capacity import Capacity
 from worker_agent.tasks.executor.health import AppChecks
 from worker_agent.tasks.executor.processes.process import LoadedApp
 
 RESTORE_RETRY_S = 5.0
+CRITICAL_ADDRESS_VERSION_MIN = 3
 
 _log = logging.getLogger(__name__)
 
@@ -48,6 +50,8 @@ class Registration:
     ) -> None:
         self.request = RegisterAppRequest()
         """The full registration: this instance, and the task and pipeline definitions of its current code."""
+        self.critical_address = ""
+        """The address of this worker's critical entrance. It is registered once the cluster version allows that."""
         self.problem = "the app is not registered yet"
         """Why the app is not registered with the masters; empty once it is."""
         self.is_stopping = False
@@ -117,8 +121,16 @@ class Registration:
             is_behind = self._release_number() < catalog.releases.get(self._settings.app, 0)
             # Old code must not undo the definitions of the current release. `restoration` covers a pool with no other.
             request = RegisterAppRequest(instance=self._sent.instance) if is_behind else self._sent
-            await self._cluster.internal.register_app(request)
+            await self._submit(request)
             self._may_have_candidate = False
+
+    async def _submit(self, request: RegisterAppRequest) -> None:
+        complete = copy(request)
+        complete.instance.critical_address = self._listable_critical_address()
+        await self._cluster.internal.register_app(complete)
+
+    def _listable_critical_address(self) -> str:
+        return self.critical_address if self._catalog.current.cluster_version >= CRITICAL_ADDRESS_VERSION_MIN else ""
 
     async def announce_reload(self, request: RegisterAppRequest) -> None:
         """Register the definitions of a new app version just before a reload switches to it.
@@ -132,7 +144,7 @@ class Registration:
             was_uncertain = self._may_have_candidate
             self._may_have_candidate = True
             try:
-                await self._cluster.internal.register_app(part)
+                await self._submit(part)
             except DefiniteError:  # Registering the old code again would undo what other workers have reloaded.
                 self._may_have_candidate = was_uncertain
                 raise
@@ -155,7 +167,7 @@ class Registration:
                 await self.register()
             else:
                 self._on_entry(entry)
-            is_restored = await self._restore_definitions()
+            is_restored = await self._restore()
             with suppress(TimeoutError):
                 async with asyncio.timeout(None if is_restored else RESTORE_RETRY_S):
                     await self._catalog.wait_for_change(catalog)
@@ -168,14 +180,24 @@ class Registration:
         part = own_part(self.request, self._constraints, self._catalog.current.tasks)
         return sent < len(part.pipelines)
 
-    async def _restore_definitions(self) -> bool:
-        """Register this app's definitions for names that another version has orphaned. Return False on failure."""
+    async def _restore(self) -> bool:
+        """Register what `_missing_part` returns. Return False on failure."""
         try:
             async with self._sending:
-                request = None if self.is_stopping else restoration(self._sent, self._catalog.current)
+                request = None if self.is_stopping else self._missing_part()
                 if request:
-                    await self._cluster.internal.register_app(request)
+                    await self._submit(request)
         except CoordinatorError as error:
             _log.warning("cannot restore the definitions of app %s: %s; retrying", self._settings.app, error)
             return False
         return True
+
+    def _missing_part(self) -> RegisterAppRequest | None:
+        """Return a request for the definitions that another version has orphaned, or for the critical entrance."""
+        catalog = self._catalog.current
+        request = restoration(self._sent, catalog)
+        listed = catalog.instances.get(self._settings.id)
+        if request or listed is None or listed.critical_address == self._listable_critical_address():
+            return request
+        # The cluster version has risen. Sending the definitions again would undo what other workers have reloaded.
+        return instance_update(self._sent.instance, listed)

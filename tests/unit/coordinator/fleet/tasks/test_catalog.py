@@ -209,6 +209,13 @@ def test_an_invalid_registration_is_refused(driver: MachineDriver, definitions: 
     assert message in driver.refuse(register_app=registration(**definitions)).message
 
 
+def test_a_critical_entrance_needs_a_gateway(driver: MachineDriver) -> None:
+    """Otherwise a worker that may not list a gateway could list an entrance."""
+    command = registration()
+    command.app.instance.critical_address = "a:7551"
+    assert "no gateway_address" in driver.refuse(register_app=command).message
+
+
 @pytest.mark.parametrize("fan_out", [False, True])
 def test_status_names_unknown_tasks_of_cron_jobs(driver: MachineDriver, fan_out: bool) -> None:
     """A typo shows before the job's first launch."""
