@@ -1,10 +1,13 @@
 """The overload benchmark counts only whole and prompt replies, and hides no loss."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from tools.benchmarks.overload.benchmark import SCENARIOS
 from tools.benchmarks.overload.capacity import find_capacity
 from tools.benchmarks.overload.clients import Exchange, Response
+from tools.benchmarks.overload.cores import gateways
 from tools.benchmarks.overload.load import P0_PER_S
 from tools.benchmarks.overload.report import Report
 from tools.benchmarks.overload.turn import Turn, User, arrival_times
@@ -30,6 +33,16 @@ def test_arrivals_are_spread_over_the_whole_time() -> None:
 def test_every_scenario_with_critical_work_has_300_calls() -> None:
     for name in WITH_CRITICAL_WORK:
         assert len(arrival_times(P0_PER_S, begun_s=0, duration_s=SCENARIOS[name].duration_s)) >= 300, name
+
+
+def test_a_gateways_process_is_told_from_its_worker_and_the_handlers() -> None:
+    commands = [
+        "worker-agent --id w1",
+        "python -m worker_agent.handler",
+        "python -m worker_agent.tasks.gateway.process",
+    ]
+    processes = [Mock(cmdline=each.split) for each in commands]
+    assert gateways(processes) == processes[-1:]
 
 
 def test_goodput_counts_whole_replies_that_began_and_ended_in_time() -> None:

@@ -107,7 +107,7 @@ def test_a_lesser_measure_has_a_row_only_if_the_chart_cannot_show_its_ratio() ->
 
 
 def test_the_page_knows_every_scenario_of_the_benchmarks() -> None:
-    assert {*overload.LABELS, "short"} == SCENARIOS.keys()
+    assert {*overload.LABELS, overload.ORDINARY_PORT, "short"} == SCENARIOS.keys()
     assert LOAD_LABELS.keys() == RISES.keys()
 
 
@@ -200,7 +200,7 @@ def test_a_trace_on_which_the_peer_is_better_is_counted_and_the_worst_is_shown()
     assert ">4.0x<" in chart_of(*results)
 
 
-WITH_CRITICAL_WORK = [name for name in SCENARIOS if name not in ("burst", "short")]
+WITH_CRITICAL_WORK = [name for name in SCENARIOS if name not in ("burst", "short", "ordinary-port")]
 
 
 @pytest.mark.parametrize(
@@ -208,6 +208,7 @@ WITH_CRITICAL_WORK = [name for name in SCENARIOS if name not in ("burst", "short
     [
         (dict.fromkeys(WITH_CRITICAL_WORK, 400), "400 ms | Met", 23),
         ({**dict.fromkeys(WITH_CRITICAL_WORK, 400), "nginx-retry": 501}, "**501** ms | **Missed**", 22),
+        ({**dict.fromkeys(WITH_CRITICAL_WORK, 400), "ordinary-port": 900}, "400 ms | Met", 23),
         ({"5": 400}, "400 ms | **Not shown**", 1),
     ],
 )

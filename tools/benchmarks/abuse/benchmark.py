@@ -4,6 +4,7 @@
 - `elections`, `failovers`: new Raft terms, and shards that changed their primary without a planned move.
 - `planned_moves`: the shards that the leader has moved, as it does to relieve a busy worker.
 - `memory_mib`, `descriptors`: the peak of any one daemon.
+- `gateway_memory_mib`, `gateway_descriptors`: the same for the processes that serve the workers' ordinary ports.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ import itertools
 import multiprocessing
 import sys
 import time
+from collections.abc import Iterable
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import aiohttp
 import psutil
@@ -23,6 +25,7 @@ import psutil
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.local.local_cluster import LocalCluster, wait_until
 from tools.benchmarks.abuse.attacks import ATTACKS, Flood, Targets, attack
+from tools.benchmarks.overload.cores import family, gateways
 from tools.benchmarks.result import OURS, Emit, emit_quantiles
 from tools.benchmarks.tasks.systems import Testbed
 
@@ -30,6 +33,21 @@ USERS = 8
 TURN_TIMEOUT_S = 10
 PAUSE_S = 0.1
 START_TIMEOUT_S = 60
+
+
+@dataclass(slots=True)
+class Peak:
+    """The most that any one process of a kind has used."""
+
+    memory_mib: float = 0
+    descriptors: int = 0
+
+    def sample(self, processes: Iterable[psutil.Process]) -> None:
+        """Raise the peak to what these processes use now."""
+        for process in processes:
+            with suppress(psutil.Error):
+                self.memory_mib = max(self.memory_mib, process.memory_info().rss / 2**20)
+                self.descriptors = max(self.descriptors, process.num_fds())
 
 
 def run(emit: Emit, duration_s: float = 60) -> None:
@@ -78,9 +96,7 @@ async def _run(emit: Emit, duration_s: float) -> None:
         daemons = [psutil.Process(cluster.process(each).process_id) for each in cluster.master_ids + cluster.worker_ids]
         for name, make_floods in ATTACKS.items():
             term, shards, params = client.status().term, client.shards.list().shards, {"attack": name}
-            times_ms, failures, memory_mib, descriptors = await _measure(
-                http, daemons, make_floods(targets), duration_s
-            )
+            times_ms, failures, daemon, gateway = await _measure(http, daemons, make_floods(targets), duration_s)
             pairs = list(zip(shards, client.shards.list().shards, strict=True))
             unmoved = [(old, new) for old, new in pairs if old.moved_unix_ms == new.moved_unix_ms]
             for failure in set(failures):
@@ -89,18 +105,22 @@ async def _run(emit: Emit, duration_s: float) -> None:
             emit(OURS, "elections", client.status().term - term, "terms", params)
             emit(OURS, "failovers", sum(old.primary != new.primary for old, new in unmoved), "shards", params)
             emit(OURS, "planned_moves", len(pairs) - len(unmoved), "shards", params)
-            emit(OURS, "memory_mib", memory_mib, "MiB", params)
-            emit(OURS, "descriptors", descriptors, "files", params)
+            emit(OURS, "memory_mib", daemon.memory_mib, "MiB", params)
+            emit(OURS, "descriptors", daemon.descriptors, "files", params)
+            emit(OURS, "gateway_memory_mib", gateway.memory_mib, "MiB", params)
+            emit(OURS, "gateway_descriptors", gateway.descriptors, "files", params)
             emit_quantiles(emit, OURS, "turn_ms", "ms", params, times_ms)
 
 
 async def _measure(
     http: aiohttp.ClientSession, daemons: list[psutil.Process], floods: list[Flood], duration_s: float
-) -> tuple[list[float], list[str], float, int]:
-    """Return the turns' times in ms, their failures, and the peaks of memory in MiB and of descriptors."""
+) -> tuple[list[float], list[str], Peak, Peak]:
+    """Return the turns' times in ms, their failures, and the peaks of the daemons and of the gateways."""
     times_ms: list[float] = []
     failures: list[str] = []
-    memory_bytes = descriptors = 0
+    daemon_peak = Peak()
+    gateway_peak = Peak()
+    gateway_processes = gateways(process for daemon in daemons for process in family(daemon))
 
     async def run_turns() -> None:
         while not attacker.done():
@@ -114,14 +134,12 @@ async def _measure(
         attacker, users = pool.submit(attack, floods, duration_s), itertools.count()
         turns = asyncio.gather(*(run_turns() for _ in range(USERS)))
         while not turns.done():
-            for daemon in daemons:
-                with suppress(psutil.Error):
-                    memory_bytes = max(memory_bytes, daemon.memory_info().rss)
-                    descriptors = max(descriptors, daemon.num_fds())
+            daemon_peak.sample(daemons)
+            gateway_peak.sample(gateway_processes)
             await asyncio.wait([turns], timeout=0.5)
         print(f"the attacker's statuses: {dict(attacker.result())}", file=sys.stderr)
         await turns
-    return times_ms, failures, memory_bytes / 2**20, descriptors
+    return times_ms, failures, daemon_peak, gateway_peak
 
 
 async def _turn(http: aiohttp.ClientSession, user: str) -> str:

@@ -10,9 +10,10 @@ worker's machine. A result is the median of the runs.
 
 These are for one turn, at the fixed rate or the highest:
 
-- `cpu_ms`: the CPU time of the whole cluster, with its periodic work. It is the sum of the next four.
+- `cpu_ms`: the CPU time of the whole cluster, with its periodic work. It is the sum of the next five.
 - `shard_workers_cpu_ms`, `instances_cpu_ms`, `masters_cpu_ms`: that of the daemons' own processes.
-- `handlers_cpu_ms`: that of all processes that the workers and the stateless instances have started.
+- `gateways_cpu_ms`: that of the processes that serve the shard workers' ordinary ports.
+- `handlers_cpu_ms`: that of all other processes that the workers and the stateless instances have started.
 - `commits`: the records that primaries add to their shards' logs.
 - `syncs`: those of the commit logs, on all copies. The later write-back to SQLite is left out.
 - `replication_messages`: requests and responses between copies.

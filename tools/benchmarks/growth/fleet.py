@@ -28,7 +28,7 @@ from coordinator.local.local_cluster import LocalCluster
 from tools.benchmarks.growth import counted_worker
 from tools.benchmarks.growth.shapes import Shape
 from tools.benchmarks.overload.clients import Endpoint, HttpClient
-from tools.benchmarks.overload.cores import family
+from tools.benchmarks.overload.cores import family, gateways
 from tools.benchmarks.overload.servers import WAIT_S, prepare_app, sign_in, wait_until
 from tools.benchmarks.overload.turn import Turn, User
 from tools.benchmarks.stream.systems import cpu_s
@@ -128,11 +128,13 @@ class Fleet:
         """Return the CPU time so far, by the kind of process."""
         daemons = [*self.workers, *self._instances]
         own_s = {each: each.cpu_times().user + each.cpu_times().system for each in daemons}
-        whole_s = cpu_s([process for each in daemons for process in family(each)])
+        processes = [process for each in daemons for process in family(each)]
+        gateways_s = cpu_s(gateways(processes))
         return {
             "shard_workers": sum(own_s[each] for each in self.workers),
             "instances": sum(own_s[each] for each in self._instances),
-            "handlers": whole_s - sum(own_s.values()),
+            "gateways": gateways_s,
+            "handlers": cpu_s(processes) - gateways_s - sum(own_s.values()),
             "masters": cpu_s(self._masters),
         }
 

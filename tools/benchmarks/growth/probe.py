@@ -34,7 +34,7 @@ class Cost:
     @property
     def whole_workers_cpu_s(self) -> float:
         """The part that counts towards the quotas."""
-        return self.cpu_s["shard_workers"] + self.cpu_s["handlers"]
+        return self.cpu_s["shard_workers"] + self.cpu_s["gateways"] + self.cpu_s["handlers"]
 
     def metrics(self) -> dict[str, Quantity]:
         """Return the values to report."""

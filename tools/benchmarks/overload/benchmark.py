@@ -2,6 +2,7 @@
 
 The clients and the model have another core. The turn is the README's, over HTTPS: 200 tokens at 50 a second, in a new
 thread of one of 1,500 users. Three P0 turns a second, of 5 tokens, run beside all but `burst` and `short`.
+They use the entrance for critical work, except in `ordinary-port`, and on a checkout that has none.
 
 - `capacity_per_s`, or C: the highest goodput of a series of rising rates. Tasks with a deadline have their own C.
 - `goodput`: whole replies that began and ended within 2 s of the model's, per second, over our C.
@@ -15,6 +16,7 @@ thread of one of 1,500 users. Three P0 turns a second, of 5 tokens, run beside a
 - `last_token_ms`: how much later a reply ended than it would have with the model alone.
 - `harness_lag_ms`: how late the clients sent their turns. If it is high, the run has measured the harness.
 - `cores`: the CPU time of each kind of process, for each second of arrivals. The master and the peer are `other`.
+- `memory_mib`: the most resident memory of each kind. A shared page counts in each process.
 - `spin_ms`: the CPU time of a fixed piece of work on the server's core, just before. It shows the machine's speed.
 - `turns_per_s`, `background_per_s`: the short turns, or the tasks of a backlog, that ended during the arrivals.
 - `messages`, `replies`, `ack_ms`: what was sent to a channel, what came back whole, and how long the webhook took.
@@ -88,6 +90,7 @@ class Scenario:
 SCENARIOS = {
     **{name: Scenario(partial(offer, Load(multiple))) for name, multiple in MULTIPLES.items()},
     "retry": Scenario(partial(offer, RETRIES)),
+    "ordinary-port": Scenario(partial(offer, replace(RETRIES, uses_entrance=False))),
     "fresh": Scenario(partial(offer, Load(5, keeps_connections=False))),
     "flood": Scenario(partial(offer, Load(0.5, flood_multiple=4.5))),
     "think": Scenario(partial(offer, Load(5, think_s=5))),

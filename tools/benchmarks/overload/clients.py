@@ -31,6 +31,8 @@ class Endpoint(NamedTuple):
     host: str
     port: int
     ca: Path
+    headers: str = ""
+    """The lines that every turn sends there, each with its line ending."""
 
 
 class Response(NamedTuple):
@@ -121,7 +123,7 @@ class HttpClient:
         messages = [{"role": "user", "content": turn.message}]
         body = json.dumps({"model": turn.task, "stream": True, "messages": messages})
         key = uuid4().hex
-        headers = f"X-Thread-Id: {key}\r\nIdempotency-Key: {key}\r\n"
+        headers = f"X-Thread-Id: {key}\r\nIdempotency-Key: {key}\r\n{self._endpoint.headers}"
         request = _encode("/v1/chat/completions", secret=turn.user.secret, body=body, headers=headers)
         while True:
             try:
@@ -168,8 +170,8 @@ class HttpClient:
             if not connection.transport.is_closing():
                 return connection
         loop = asyncio.get_running_loop()
-        host, port, _ = self._endpoint
-        _, connection = await loop.create_connection(_Connection, host, port, ssl=self._tls)
+        endpoint = self._endpoint
+        _, connection = await loop.create_connection(_Connection, endpoint.host, endpoint.port, ssl=self._tls)
         return connection
 
 

@@ -7,10 +7,12 @@ import os
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 import psutil
+
+GATEWAY_MODULE = "worker_agent.tasks.gateway.process"
 
 
 def usable_cores() -> list[int]:
@@ -49,6 +51,16 @@ def spin_ms(cores: Sequence[int]) -> float:
 def family(root: psutil.Process) -> list[psutil.Process]:
     """Return a process and its descendants."""
     return [root, *root.children(recursive=True)]
+
+
+def gateways(processes: Iterable[psutil.Process]) -> list[psutil.Process]:
+    """Return those that serve a shard worker's ordinary port. Each is a child of its worker, but no handler."""
+    found = []
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            if _kind(process) == "gateway":
+                found.append(process)
+    return found
 
 
 class CoreMeter:
@@ -96,6 +108,8 @@ def _harness_kind(process: psutil.Process) -> str:
 
 def _kind(process: psutil.Process) -> str:
     command = " ".join(process.cmdline())
+    if GATEWAY_MODULE in command:
+        return "gateway"
     if "worker_agent.handler" in command:
         return "handlers"
     if "worker_agent.main" in command:

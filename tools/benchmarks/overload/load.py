@@ -50,7 +50,9 @@ class Load:
     keeps_connections: bool = True
     """This also holds for P0."""
     uses_grpc: bool = False
-    """P0 still comes through the gateway, as a phone call does."""
+    """P0 still comes over HTTPS, as a phone call does."""
+    uses_entrance: bool = True
+    """Otherwise P0 comes through the ordinary port."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,9 +67,10 @@ class Trial:
 async def offer(load: Load, trial: Trial, beside: Beside | None = None) -> Report:
     """Offer a load and the P0 turns. `beside` starts with them, and is awaited."""
     server = trial.server
+    p0_endpoint = server.entrance if load.uses_entrance else server.endpoint
     with (
         closing(HttpClient(server.endpoint, keeps_connections=load.keeps_connections)) as crowd,
-        closing(HttpClient(server.endpoint, keeps_connections=load.keeps_connections)) as phones,
+        closing(HttpClient(p0_endpoint, keeps_connections=load.keeps_connections)) as phones,
     ):
         send: Send = crowd.run
         if load.uses_grpc:

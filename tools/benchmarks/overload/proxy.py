@@ -19,6 +19,8 @@ from tools.dev.debian_package import HAPROXY, NGINX, install
 from tools.dev.proxies import write_nginx_main
 
 PORT = 7443
+CRITICAL_HEADER = "X-Critical: true\r\n"
+"""The proxy sends such a request to the entrance. The configuration of an older checkout ignores it."""
 PACKAGES = {"haproxy": HAPROXY, "nginx": NGINX}
 ARGUMENTS = {"haproxy": ["-db", "-f", "agents.conf"], "nginx": ["-e", "stderr", "-p", ".", "-c", "nginx.conf"]}
 NGINX_CONNECTIONS_MAX = 8_192
@@ -40,7 +42,8 @@ async def behind_proxy(name: str, server: Server) -> AsyncIterator[Server]:
             start_new_session=True,
         )
         try:
-            proxied = replace(server, endpoint=server.endpoint._replace(port=PORT))
+            endpoint = server.endpoint._replace(port=PORT)
+            proxied = replace(server, endpoint=endpoint, entrance=endpoint._replace(headers=CRITICAL_HEADER))
             await wait_for_answers(proxied, count=3)
             yield proxied
         finally:

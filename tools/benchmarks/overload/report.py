@@ -67,6 +67,8 @@ class Report:
             emit_quantiles(emit, system, f"{metric}_ms", "ms", params, samples)
         for kind, share in self.cores.items():
             emit(system, "cores", share, "cores", {**params, "of": kind})
+        for kind, peaks_mib in self.memory_mib.items():
+            emit(system, "memory_mib", max(peaks_mib.values()), "MiB", {**params, "of": kind})
         accepted = self.accepted_each_second()
         emit(system, "accepted_in_a_second", min(accepted, default=0), "turns", {**params, "of": "min"})
         emit(system, "accepted_in_a_second", max(accepted, default=0), "turns", {**params, "of": "max"})

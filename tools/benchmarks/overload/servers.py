@@ -10,6 +10,7 @@ import random
 import re
 import shutil
 import subprocess
+import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
@@ -34,6 +35,7 @@ from tools.dev.environment import ROOT
 
 USERS = 1_500
 CALLERS = 20
+ENTRANCE_PORT = WORKER_PORTS["gateway"] + 50
 LOG = ROOT / "build" / "overload.log"
 """What the latest `clusterctl serve` has printed."""
 WAIT_S = 120.0
@@ -84,6 +86,8 @@ class Server:
     """A running server, and its users."""
 
     endpoint: Endpoint
+    entrance: Endpoint
+    """Where the P0 turns go. It is `endpoint` if the server has no entrance for critical work."""
     process: psutil.Process
     cores: Sequence[int]
     users: Iterator[User]
@@ -133,6 +137,7 @@ async def our_server(setup: Setup) -> AsyncIterator[Server]:
             await wait_until(has_instances, "every instance takes tasks")
             server = Server(
                 endpoint=endpoint,
+                entrance=await _find_entrance(endpoint),
                 process=process,
                 cores=setup.cores,
                 users=itertools.cycle(users[CALLERS:]),
@@ -154,8 +159,10 @@ async def peer_server(setup: Setup) -> AsyncIterator[Server]:
         port = urlsplit(peer.urls[0]).port
         assert port is not None
         anyone = User("anyone", secret="unused")
+        endpoint = Endpoint("127.0.0.1", port, ca=peer.ca)
         server = Server(
-            endpoint=Endpoint("127.0.0.1", port, ca=peer.ca),
+            endpoint=endpoint,
+            entrance=endpoint,
             process=peer.roots[0],
             cores=setup.cores,
             users=itertools.repeat(anyone),
@@ -221,6 +228,17 @@ def _configure_instances(directory: Path, host: str, count: int) -> None:
     save_config(directory, replace(config, workers=workers, scaling=ScalingSettings((pool,))))
 
 
+async def _find_entrance(endpoint: Endpoint) -> Endpoint:
+    """Return the entrance of a worker that takes tasks, or its ordinary port if its code is too old to have one."""
+    try:
+        _, writer = await asyncio.open_connection(endpoint.host, ENTRANCE_PORT)
+    except ConnectionRefusedError:
+        print(f"nothing listens on port {ENTRANCE_PORT}, so P0 uses the ordinary port", file=sys.stderr)
+        return endpoint
+    writer.close()
+    return endpoint._replace(port=ENTRANCE_PORT)
+
+
 async def _sign_all_in(endpoint: Endpoint, service_token: str) -> list[User]:
     with closing(HttpClient(endpoint)) as http:
         return [await sign_in(http, f"u{number}", service_token) for number in range(1 + CALLERS + USERS)]
@@ -237,12 +255,15 @@ async def sign_in(http: HttpClient, name: str, service_token: str) -> User:
 
 async def wait_for_answers(server: Server, *, count: int) -> None:
     """Have the handler processes of both classes load what their first model call needs."""
-    http = HttpClient(server.endpoint, keeps_connections=False)
+    clients = {
+        "ask": HttpClient(server.endpoint, keeps_connections=False),
+        "urgent": HttpClient(server.entrance, keeps_connections=False),
+    }
 
     async def answers() -> bool:
-        tasks = ["ask", "urgent"] * count
+        tasks = list(clients) * count
         turns = [Turn(next(server.callers), time.monotonic(), task=task, tokens=5) for task in tasks]
-        await asyncio.gather(*map(http.run, turns))
+        await asyncio.gather(*(clients[turn.task].run(turn) for turn in turns))
         return all(turn.is_answered for turn in turns)
 
     await wait_until(answers, "the server answers turns")

@@ -68,11 +68,14 @@ def _horizontal_scaling(run: Selection) -> Finding:
 
 def _response_time(run: Selection) -> Finding:
     condition = f"At p99, in the worst of {len(overload.WITH_CRITICAL_WORK)} scenarios of overload"
-    worst_ms = run.benchmark("overload").highest("p0_ms", of="p99")
     delays_ms = overload.critical_delays_ms(run)
-    if worst_ms is None or not delays_ms:
+    if not delays_ms:
         return Finding(NO_RESULT, Verdict.NOT_SHOWN, condition)
 
+    # Any other topology that was recorded counts too.
+    scenarios = run.benchmark("overload").by("scenario")
+    judged = [results for name, results in scenarios.items() if name != overload.ORDINARY_PORT]
+    worst_ms = max(value for results in judged for value in results.values("p0_ms", of="p99"))
     if targets.CRITICAL_MS.is_missed_by(worst_ms):
         verdict = Verdict.MISSED
     elif len(delays_ms) < len(overload.WITH_CRITICAL_WORK):

@@ -33,6 +33,8 @@ LABELS = {
     "burst": "60 turns at once, on an idle worker",
 }
 """By the scenario's name in the benchmark. `short` is in the list of failures instead."""
+ORDINARY_PORT = "ordinary-port"
+"""In this scenario, critical work does not use its entrance. It is outside the verdict."""
 WITH_CRITICAL_WORK = [name for name in LABELS if name != "burst"]
 CHIEF_SCENARIOS = ("1", "2", "10", "retry", "haproxy-retry", "nginx-retry", "flood")
 

@@ -4,6 +4,7 @@ A reply has 200 tokens, at 50 a second. Each user sends a turn every 5 s, even i
 the settings of `clusterctl serve`, and the app sets none. Ordinary users and P0 are reported apart.
 
 - `cpu_ms_per_turn`: the CPU time of all of the system's processes, for each accepted turn below P0, if none failed.
+- `gateway_cpu_ms_per_turn`: the part of it that the process of our ordinary port has used.
 - `first_token_ms`: of the turns that were not refused, from when a turn was due.
 - `token_delay_ms`: from when the provider was due to send a token until its reader has it, in a sample of turns.
 - `turns`: how many were `refused` (429 or 503 with Retry-After) and `accepted`. Of the latter, how many had a first
@@ -28,6 +29,7 @@ import psutil
 import uvloop
 
 from coordinator.common.runtime.open_files import raise_open_file_limit
+from tools.benchmarks.overload.cores import gateways
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 from tools.benchmarks.stream import load
 from tools.benchmarks.stream.reader import Conversation, Turn
@@ -118,9 +120,12 @@ async def measure(
             return 0
         groups = await prepare(http, system, scenario, duration_s=duration_s)
         before_s = cpu_s(system.processes())
+        gateway_processes = gateways(system.processes())
+        gateway_before_s = cpu_s(gateway_processes)
         harness_before_s = cpu_s(harness)
         ended_s = await load.send(http, [turn for turns in groups.values() for turn in turns], scenario.drain_s)
         used_s = cpu_s(system.processes()) - before_s
+        gateway_s = cpu_s(gateway_processes) - gateway_before_s
         emit(system.name, "harness_cores", (cpu_s(harness) - harness_before_s) / duration_s, "cores", params)
 
     accepted = 0
@@ -132,6 +137,8 @@ async def measure(
             accepted += counts["accepted"]
     if accepted and not failed:  # The work on a turn that was cut off would count towards the others.
         emit(system.name, "cpu_ms_per_turn", 1_000 * used_s / accepted, "ms", params)
+        if gateway_processes:
+            emit(system.name, "gateway_cpu_ms_per_turn", 1_000 * gateway_s / accepted, "ms", params)
     return failed
 
 

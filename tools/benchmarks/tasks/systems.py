@@ -21,6 +21,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.local.daemons import Daemon
 from coordinator.local.local_cluster import LocalCluster, wait_until
 from coordinator.local.ports import free_ports
+from tools.benchmarks.overload.cores import gateways
 from tools.benchmarks.result import OURS
 from tools.benchmarks.state.redis_cluster import REDIS, RedisProcess
 from tools.benchmarks.tasks import peers
@@ -43,13 +44,16 @@ class System:
     processes: dict[str, psutil.Process]
 
     def cpu_s(self) -> dict[str, float]:
-        """Return the CPU time of the client, of each daemon, and of each daemon's children."""
+        """Return the CPU time of the client, of each daemon, of its gateway, and of its other children."""
         used_s = {"client": sum(psutil.Process().cpu_times()[:2])}
         for name, process in self.processes.items():
             used_s[name] = sum(process.cpu_times()[:2])
-            for child in process.children(recursive=True):
+            children = process.children(recursive=True)
+            gateway_processes = gateways(children)
+            for child in children:
+                kind = f"{name} gateway" if child in gateway_processes else f"{name} children"
                 with suppress(psutil.NoSuchProcess):
-                    used_s[f"{name} children"] = used_s.get(f"{name} children", 0) + sum(child.cpu_times()[:2])
+                    used_s[kind] = used_s.get(kind, 0) + sum(child.cpu_times()[:2])
         return used_s
 
 

@@ -3,6 +3,7 @@
 - `turn_ms`, `turns_per_s`: short turns from one client and from many. The systems run side by side and alternate.
 - `turn_ms_ratio`, `turns_per_s_ratio`: ours divided by a peer's in each round, because the machine's speed varies.
 - `cpu_ms_per_turn`: the CPU time of a system's processes under those many clients.
+- `gateway_cpu_ms_per_turn`: the part of ours that the processes of the workers' ordinary ports have used.
 - `slow_turn_ms`, `slow_turns_per_s`: turns whose steps take 200 to 500 ms, from 500 users. They sleep 1.05 s in all.
 - `idle_cpu_percent`: the share of a core that a system's processes use after those turns.
 - `step_ms`, `written_kib_per_step`: the same number of steps, divided into short or long turns. Each case has a new
@@ -21,7 +22,7 @@ import sys
 import tempfile
 import time
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -33,6 +34,7 @@ import aiohttp
 import psutil
 
 from coordinator.local.local_cluster import WaitTimeout
+from tools.benchmarks.overload.cores import gateways
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 from tools.benchmarks.tasks.systems import Testbed
 from tools.benchmarks.turn import history
@@ -79,11 +81,11 @@ class Caller:
 
     def cpu_s(self) -> float:
         """Return the CPU time that the system's processes have used, including their finished children."""
-        total_s = 0.0
-        for process in self.processes:
-            with suppress(psutil.NoSuchProcess):
-                total_s += sum(process.cpu_times()[:4])
-        return total_s
+        return _cpu_s(self.processes)
+
+    def gateway_cpu_s(self) -> float:
+        """Return the part of `cpu_s` that our gateways' processes have used."""
+        return _cpu_s(gateways(self.processes))
 
     async def time_ms(self, user: str, steps: int | None) -> float:
         """Run one turn and return its duration. Raises TurnError."""
@@ -149,6 +151,7 @@ async def short_turns(emit: Emit, systems: Sequence[str], sizes: Sizes) -> list[
         cases += [(OURS, None)] if OURS in callers else []
         times_ms, rates = defaultdict[object, list[float]](list), defaultdict[object, list[float]](list)
         medians_ms, cpu_ms = defaultdict[object, list[float]](list), defaultdict[object, list[float]](list)
+        gateway_ms = defaultdict[object, list[float]](list)
         for _ in range(sizes.rounds):
             for case in list(cases):
                 name, steps = case
@@ -159,15 +162,20 @@ async def short_turns(emit: Emit, systems: Sequence[str], sizes: Sizes) -> list[
                         times_ms[case] += round_ms
                         medians_ms[case].append(median(round_ms))
                         before_s = callers[name].cpu_s()
+                        gateway_before_s = callers[name].gateway_cpu_s()
                         round_ms, rate = await callers[name].load(CLIENTS, steps, sizes.round_s)
                         rates[case].append(rate)
                         cpu_ms[case].append(1_000 * (callers[name].cpu_s() - before_s) / len(round_ms))
+                        gateway_s = callers[name].gateway_cpu_s() - gateway_before_s
+                        gateway_ms[case].append(1_000 * gateway_s / len(round_ms))
                     cases.append(case)
         for case in cases:
             name, params = case[0], _short_params(case[1])
             emit_quantiles(emit, name, "turn_ms", "ms", params, times_ms[case])
             emit(name, "turns_per_s", median(rates[case]), "1/s", {**params, "clients": CLIENTS}, rates[case])
             emit(name, "cpu_ms_per_turn", median(cpu_ms[case]), "ms", {**params, "clients": CLIENTS}, cpu_ms[case])
+            if name == OURS:
+                emit(name, "gateway_cpu_ms_per_turn", median(gateway_ms[case]), "ms", {**params, "clients": CLIENTS})
             if name != OURS and (ours := (OURS, SHORT_STEPS)) in cases:
                 for metric, rounds in (("turn_ms_ratio", medians_ms), ("turns_per_s_ratio", rates)):
                     ratios = [own / peer for own, peer in zip(rounds[ours], rounds[case], strict=True)]
@@ -183,6 +191,14 @@ async def measure_idle(emit: Emit, callers: dict[str, Caller], duration_s: float
     await asyncio.sleep(duration_s)
     for name, caller in callers.items():
         emit(name, "idle_cpu_percent", 100 * (caller.cpu_s() - before_s[name]) / duration_s, "%", {})
+
+
+def _cpu_s(processes: Iterable[psutil.Process]) -> float:
+    total_s = 0.0
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            total_s += sum(process.cpu_times()[:4])
+    return total_s
 
 
 def _short_params(steps: int | None) -> Params:

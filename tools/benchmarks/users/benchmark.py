@@ -2,6 +2,7 @@
 
 - `signed_up_per_s`: how fast the users were created, by one task each.
 - `memory_mib`, `disk_mib`: of all processes and all copies. `memory_each_kib` and `disk_each_kib` are what a user adds.
+- `gateway_memory_mib`: the part of that memory in the processes of the workers' ordinary ports.
 - `idle_cpu`: at rest, directly after the users were created.
 - `list_ms`: one call of a list, or the first load of a page. `incomplete` marks one that failed or lacked shards.
 - `restart_s`: from starting all processes after a clean stop, until a user of each shard has had a turn.
@@ -75,6 +76,7 @@ async def measure_growth(emit: Emit, fleet: Fleet, count: int, rest_s: float) ->
     for name, size_bytes in {"memory": fleet.memory_bytes(), "disk": fleet.disk_bytes()}.items():
         emit(OURS, f"{name}_mib", size_bytes / 2**20, "MiB", params)
         emit(OURS, f"{name}_each_kib", (size_bytes - empty_bytes[name]) / count / 2**10, "KiB", params)
+    emit(OURS, "gateway_memory_mib", fleet.gateway_memory_bytes() / 2**20, "MiB", params)
 
 
 async def measure_restart(emit: Emit, fleet: Fleet, count: int) -> None:

@@ -17,6 +17,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.fleet.tasks.client import TaskRequest
 from coordinator.local.local_cluster import LocalCluster
+from tools.benchmarks.overload.cores import gateways
 from tools.benchmarks.turn.systems import TurnError
 from tools.benchmarks.users.app import THREAD
 from tools.dev.environment import ROOT
@@ -109,6 +110,10 @@ class Fleet:
     def memory_bytes(self) -> int:
         """Return the resident memory of all processes, without mapped files, which the system can reclaim."""
         return sum(map(own_bytes, self._processes()))
+
+    def gateway_memory_bytes(self) -> int:
+        """Return the part of `memory_bytes` that the processes of the workers' ordinary ports have."""
+        return sum(map(own_bytes, gateways(self._processes())))
 
     def cpu_s(self) -> float:
         """Return the CPU time that all processes have used."""
