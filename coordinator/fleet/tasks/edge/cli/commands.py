@@ -23,7 +23,8 @@ from coordinator.common.tls.certificates import Role, role_dns_name
 from coordinator.fleet.tasks.client import TasksClient
 from coordinator.fleet.tasks.edge.config_file import ConfigFile, ReloadFailed
 from coordinator.fleet.tasks.edge.model import Edge, describe_left_out, select_backends
-from coordinator.fleet.tasks.edge.render import RENDERERS, find_old_relays
+from coordinator.fleet.tasks.edge.render import RENDERERS
+from coordinator.fleet.tasks.edge.render.haproxy import find_old_relays
 
 POLL_S = 1.0
 OLD_RELAYS_S = 600.0

@@ -21,7 +21,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from coordinator.fleet.tasks.edge.model import INSTANCE_HEADER, SILENCE_S_MAX, WATCHED_HEADER, Backend, Edge
-from coordinator.fleet.tasks.edge.render import RELAY_BACKLOG_MAX, REPEATED_BODY_BYTES_MAX, render_haproxy
+from coordinator.fleet.tasks.edge.render.haproxy import RELAY_BACKLOG_MAX, REPEATED_BODY_BYTES_MAX, render_haproxy
 from coordinator.local.ports import free_ports
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import unique_name

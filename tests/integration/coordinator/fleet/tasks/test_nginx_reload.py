@@ -13,7 +13,7 @@ from aiohttp.test_utils import RawTestServer
 
 from coordinator.common.config.addresses import split_address
 from coordinator.fleet.tasks.edge.model import Backend
-from coordinator.fleet.tasks.edge.render import NGINX_RELOAD_SETTING
+from coordinator.fleet.tasks.edge.render.nginx import NGINX_RELOAD_SETTING
 from tests.support.servers.programs import require_program
 from tests.support.waiting import WAIT_S, eventually
 from tools.dev.debian_package import NGINX

@@ -13,7 +13,7 @@ import pytest
 
 from coordinator.cli.drain import DrainMonitor
 from coordinator.common.tls.certificates import Role, leaf_files
-from coordinator.fleet.tasks.edge.render import NGINX_RELOAD_SETTING
+from coordinator.fleet.tasks.edge.render.nginx import NGINX_RELOAD_SETTING
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.gateway import gateway_address, gateway_cluster
 from tests.support.servers.programs import require_program

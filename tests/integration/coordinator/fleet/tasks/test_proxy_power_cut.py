@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.fleet.tasks.edge.model import SILENCE_S_MAX, Backend, Edge
-from coordinator.fleet.tasks.edge.render import render_haproxy
+from coordinator.fleet.tasks.edge.render.haproxy import render_haproxy
 from tests.support.faults.hosts import run_on_hosts
 from tests.support.servers.programs import require_program
 from tests.support.waiting import WAIT_S, wait_until

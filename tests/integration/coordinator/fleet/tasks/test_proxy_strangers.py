@@ -17,11 +17,11 @@ from aiohttp.test_utils import RawTestServer
 
 from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.fleet.tasks.edge.model import ANONYMOUS_HEADER, INSTANCE_HEADER, USER_HEADER, Backend
-from coordinator.fleet.tasks.edge.render import (
+from coordinator.fleet.tasks.edge.render.common import USER_REQUESTS_MAX
+from coordinator.fleet.tasks.edge.render.haproxy import (
     QUEUED_PER_S,
     STRANGERS_MAX,
     STRANGERS_PERIOD_S,
-    USER_REQUESTS_MAX,
     WAITING_CONNECTIONS_MAX,
 )
 from coordinator.local.ports import free_ports

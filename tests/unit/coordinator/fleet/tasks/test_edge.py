@@ -8,7 +8,9 @@ import pytest
 from coordinator.api.v1.catalog_pb2 import AppInstance, Catalog
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.fleet.tasks.edge.model import Backend, Edge, select_backends
-from coordinator.fleet.tasks.edge.render import find_old_relays, render_arr, render_haproxy, render_nginx
+from coordinator.fleet.tasks.edge.render.arr import render_arr
+from coordinator.fleet.tasks.edge.render.haproxy import find_old_relays, render_haproxy
+from coordinator.fleet.tasks.edge.render.nginx import render_nginx
 
 
 def select(**instances: dict[str, Any]) -> tuple[Backend, ...]:
