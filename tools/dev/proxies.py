@@ -92,10 +92,12 @@ class Proxy:
                 yield
 
     @contextmanager
-    def running_for(self, backends: Iterable[Backend], *, trusted_proxies: tuple[str, ...] = ()) -> Iterator[None]:
+    def running_for(
+        self, backends: Iterable[Backend], *, entrances: Iterable[Backend] = (), trusted_proxies: tuple[str, ...] = ()
+    ) -> Iterator[None]:
         """Start the proxy for fixed gateways, without a watcher. Does not wait until it listens."""
         self._directory.mkdir()
-        edge = Edge(tuple(backends), listen=self.address, trusted_proxies=trusted_proxies)
+        edge = Edge(tuple(backends), tuple(entrances), listen=self.address, trusted_proxies=trusted_proxies)
         self.file.write_text(RENDERERS[self.name](edge))
         with self._serving():
             yield

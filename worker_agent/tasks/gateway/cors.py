@@ -16,7 +16,7 @@ _PREFLIGHT = {
 }
 _ALLOWED = (
     "Authorization, Cache-Control, Content-Type, Idempotency-Key, Last-Event-ID, traceparent, tracestate, baggage, "
-    "Mcp-Method, Mcp-Name, Mcp-Protocol-Version, Mcp-Session-Id, X-Thread-Id"
+    "Mcp-Method, Mcp-Name, Mcp-Protocol-Version, Mcp-Session-Id, X-Critical, X-Thread-Id"
 )
 _EXPOSED = (
     "Location, Mcp-Session-Id, Retry-After, WWW-Authenticate, X-Ignored-Parameters, X-Instance-Id, X-Request-Id, "

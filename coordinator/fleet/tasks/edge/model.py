@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from coordinator.api.v1.catalog_pb2 import AppInstance, Catalog
@@ -22,6 +23,10 @@ INSTANCE_HEADER = "X-Instance-Id"
 """Names the gateway. Only its answers to malformed requests lack it, and they lack `ANONYMOUS_HEADER` too."""
 WATCHED_HEADER = "X-Watched-Since"
 """Asks a gateway for heartbeats until it responds. The value is when the proxy had the whole request, in Unix ms."""
+CRITICAL_HEADER = "X-Critical"
+"""With the value "true", it asks a proxy for a critical entrance. It does not set the class of a task."""
+CRITICAL_PATHS = ("/channels/phone", "/channels/phone/relay")
+"""The phone channel's webhook and WebSocket. They start only P0 tasks, and Twilio cannot send the header."""
 SILENCE_S_MAX = 4.0
 """How long a gateway may send nothing for a watched request, before the proxy takes it for frozen."""
 
@@ -46,6 +51,8 @@ class Edge:
     """The input of a proxy configuration. Paths refer to the proxy's machine."""
 
     backends: tuple[Backend, ...] = ()
+    entrances: tuple[Backend, ...] = ()
+    """The critical entrances of those gateways that have one."""
     listen: str = "0.0.0.0:80"
     certificate: str = ""
     """A PEM file with the public certificate chain and its key; empty for plain HTTP."""
@@ -65,7 +72,18 @@ class Edge:
 
 
 def select_backends(catalog: Catalog) -> tuple[Backend, ...]:
-    """Return the live gateways that are not draining, sorted by id.
+    """Return the gateways that should get traffic, sorted by id."""
+    return _group(_select_instances(catalog), lambda instance: instance.gateway_address)
+
+
+def select_entrances(catalog: Catalog) -> tuple[Backend, ...]:
+    """Return the critical entrances of those gateways, sorted by id."""
+    instances = [each for each in _select_instances(catalog) if _is_plain_address(each.critical_address)]
+    return _group(instances, lambda instance: instance.critical_address)
+
+
+def _select_instances(catalog: Catalog) -> list[AppInstance]:
+    """Return the instances with a gateway that are alive and not draining.
 
     If any gateway has TLS, even one that is down, those without are left out. Neither a failure nor a scale-out may
     make a proxy send tokens unencrypted.
@@ -75,13 +93,17 @@ def select_backends(catalog: Catalog) -> tuple[Backend, ...]:
     """
     uses_tls = bool(_tls_gateways(catalog))
     usable = [instance for instance in _serving(catalog) if instance.gateway_tls == uses_tls]
-    serving = [instance for instance in usable if not instance.refuses_webhooks] or usable
-    # The workers of one machine share a port, so they are one backend with the weight of all.
+    return [instance for instance in usable if not instance.refuses_webhooks] or usable
+
+
+def _group(instances: list[AppInstance], address_of: Callable[[AppInstance], str]) -> tuple[Backend, ...]:
+    """Return a backend for each address. The workers of one machine share a port, which gets the weight of all."""
+    uses_tls = any(instance.gateway_tls for instance in instances)
     ids: dict[str, str] = {}
     weights: defaultdict[str, float] = defaultdict(float)
-    for instance in serving:
-        ids.setdefault(instance.gateway_address, instance.id)
-        weights[instance.gateway_address] += instance.weight
+    for instance in instances:
+        ids.setdefault(address_of(instance), instance.id)
+        weights[address_of(instance)] += instance.weight
     scale = min([UNIT_WEIGHT, *(WEIGHT_MAX / weight for weight in weights.values() if weight)])
     return tuple(
         Backend(ids[address], address, max(1, round(weight * scale)), uses_tls) for address, weight in weights.items()
@@ -110,6 +132,9 @@ def _serving(catalog: Catalog) -> list[AppInstance]:
         for _, instance in sorted(catalog.instances.items())
         if instance.is_alive and not instance.is_draining
         # Workers supply these strings, and the proxy may read them as root.
-        if not check_id(instance.id) and not check_address(instance.gateway_address)
-        if "%" not in instance.gateway_address  # An IPv6 zone can be any text.
+        if not check_id(instance.id) and _is_plain_address(instance.gateway_address)
     ]
+
+
+def _is_plain_address(address: str) -> bool:
+    return not check_address(address) and "%" not in address  # An IPv6 zone can be any text.

@@ -22,7 +22,7 @@ from coordinator.common.rpc.retry import may_retry
 from coordinator.common.tls.certificates import Role, role_dns_name
 from coordinator.fleet.tasks.client import TasksClient
 from coordinator.fleet.tasks.edge.config_file import ConfigFile, ReloadFailed
-from coordinator.fleet.tasks.edge.model import Edge, describe_left_out, select_backends
+from coordinator.fleet.tasks.edge.model import Edge, describe_left_out, select_backends, select_entrances
 from coordinator.fleet.tasks.edge.render import RENDERERS
 from coordinator.fleet.tasks.edge.render.haproxy import find_old_relays
 
@@ -98,16 +98,14 @@ def render(session: Session, proxy: str, **options: Unpack[_ProxyOptions]) -> No
     """
     edge = _configure(session, proxy, options)
     catalog = _read_catalog(session)
-    edge = replace(edge, backends=select_backends(catalog))
+    edge = replace(edge, backends=select_backends(catalog), entrances=select_entrances(catalog))
     text = RENDERERS[proxy](edge)
     left_out = describe_left_out(catalog)
     if left_out:
         echo(f"warning: {left_out}", err=True)
     elif not edge.backends:
         echo(f"warning: {NO_GATEWAYS}", err=True)
-    session.show(
-        {"backends": [asdict(backend) for backend in edge.backends], "config": text}, lambda: multiline(text.rstrip())
-    )
+    session.show({**_list_targets(edge), "config": text}, lambda: multiline(text.rstrip()))
 
 
 @lb.command()
@@ -135,7 +133,7 @@ def watch(session: Session, proxy: str, file: Path, reload: str, **options: Unpa
                 edge = replace(edge, old_relays=())
             try:
                 catalog = _read_catalog(session)
-                edge = replace(edge, backends=select_backends(catalog))
+                edge = replace(edge, backends=select_backends(catalog), entrances=select_entrances(catalog))
                 if config_file.update(RENDERERS[proxy](edge)):
                     _report_update(session, file, edge)
                 left_out = describe_left_out(catalog)
@@ -178,4 +176,11 @@ def _read_catalog(session: Session) -> Catalog:
 
 def _report_update(session: Session, file: Path, edge: Edge) -> None:
     names = ", ".join(backend.id for backend in edge.backends) or NO_GATEWAYS
-    session.show({"backends": [asdict(backend) for backend in edge.backends]}, lambda: f"updated {file}: {names}")
+    session.show(_list_targets(edge), lambda: f"updated {file}: {names}")
+
+
+def _list_targets(edge: Edge) -> dict[str, object]:
+    return {
+        "backends": [asdict(backend) for backend in edge.backends],
+        "entrances": [asdict(entrance) for entrance in edge.entrances],
+    }

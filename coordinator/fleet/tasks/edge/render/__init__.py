@@ -9,6 +9,9 @@ Under overload, a proxy absorbs what costs a gateway CPU time without being work
 - It limits one user's open requests. Thousands of new connections at once would displace each other at a gateway.
 - Busy is not down. If all gateways look unhealthy, it uses them all, like Envoy's panic mode.
 - HAProxy itself refuses a request that comes again right after a gateway has refused it.
+
+A critical request goes to a worker's critical entrance. The ordinary gateways serve P0 too, so they take the request
+if that fails. A firewall that blocks the entrances then costs their protection, and no request.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ as it does after a crash. A live gateway is never silent, because it sends heart
 can count those: the timeout of an HTTP backend ignores them, and health checks miss one frozen worker of several that
 share a port.
 
+HAProxy cannot repeat a request in another backend. So the critical entrances are servers of the ordinary backends, with
+weight 0: only a `use-server` rule chooses one, for a request's first attempt, and a repeat goes to a gateway.
+
 HAProxy also limits what one address sends without authenticating. Honest users may share that address, so it limits
 only connections that have no request at a gateway, and it delays requests instead of refusing them. nginx can do
 neither: it counts a connection only once it has the headers, and remembers no response.
@@ -15,15 +18,19 @@ from __future__ import annotations
 
 import json
 import re
+from dataclasses import replace
 
 from coordinator.fleet.tasks.edge.model import (
     ANONYMOUS_HEADER,
     BUSY_HEADER,
+    CRITICAL_HEADER,
+    CRITICAL_PATHS,
     INSTANCE_HEADER,
     PROXY_KEY_PREFIX,
     SILENCE_S_MAX,
     USER_HEADER,
     WATCHED_HEADER,
+    Backend,
     Edge,
 )
 from coordinator.fleet.tasks.edge.render.common import NOTICE, USER_REQUESTS_MAX, indent
@@ -62,14 +69,21 @@ def render_haproxy(edge: Edge) -> str:
         # From 3.3 on, HAProxy would otherwise send the caller's Host as SNI, and check the certificate against that.
         # Health checks send no SNI, so they need verifyhost.
         backend_tls += f" sni str({edge.server_name}) verifyhost {edge.server_name}"
+    targets = _list_targets(edge)
     # HAProxy 2.6.12 ignores tcp-ut on the line `default-server`.
-    servers = [f"server {each.id} {each.address} weight {each.weight} tcp-ut 10s" for each in edge.backends]
+    servers = [f"server {each.id} {each.address} weight {each.weight} tcp-ut 10s" for each in targets.values()]
+    # An entrance is optional, so it is left out while it fails its checks, even if the gateways fail theirs.
+    unchecked_servers = [
+        line if each.weight else f"{line} track agent_backend/{each.id}"
+        for line, each in zip(servers, targets.values(), strict=True)
+    ]
     server_options = f"pool-purge-delay 60s init-addr libc,none{backend_tls}"
     stranger_rates = f"gpc0_rate({STRANGERS_PERIOD_S}s),gpc1_rate({STRANGERS_PERIOD_S}s)"
     response_rules = indent(_response_rules())
+    entrance_rules = _entrance_rules(edge)
     watched_servers = [
-        f"server {each.id} {_socket_address(number)} weight {each.weight} track agent_backend/{each.id}"
-        for number, each in enumerate(edge.backends, start=1)
+        f"server {each.id} {_socket_address(relay)} weight {each.weight} track agent_backend/{each.id}"
+        for relay, each in targets.items()
     ]
     return f"""\
 # {NOTICE}
@@ -176,7 +190,7 @@ backend agent_backend
 {response_rules}
     option httpchk GET /health
     default-server check inter 1s fall 2 rise 1 {server_options}
-{indent(servers)}
+{indent(servers + entrance_rules)}
 
 backend agent_watched
 {response_rules}
@@ -184,7 +198,7 @@ backend agent_watched
     # A gateway that is cut off after its heartbeats has sent junk.
     retry-on conn-failure empty-response junk-response
     default-server {server_options}
-{indent(watched_servers)}
+{indent(watched_servers + entrance_rules)}
 
 backend agent_unchecked
 {response_rules}
@@ -192,7 +206,7 @@ backend agent_unchecked
     # gateway, and each that is given up makes it busier.
     timeout connect {5 if edge.backends_use_tls else 1}s
     default-server {server_options}
-{indent(servers)}
+{indent(unchecked_servers + entrance_rules)}
 
 backend agent_refused
     stick-table type binary len 20 size 100k expire {round(1000 * REFUSAL_MEMORY_S)}ms
@@ -210,6 +224,35 @@ defaults
 listen agent_relay
 {indent(_relays(edge))}
 """
+
+
+def _list_targets(edge: Edge) -> dict[str, Backend]:
+    """Return the gateways and the entrances as HAProxy's servers, by the name of their relay's socket."""
+    targets = {str(number): backend for number, backend in enumerate(edge.backends, start=1)}
+    for number, entrance in enumerate(edge.entrances, start=1):
+        targets[f"c{number}"] = replace(entrance, id=_entrance_name(entrance), weight=0)
+    return targets
+
+
+def _entrance_name(entrance: Backend) -> str:
+    return f"{entrance.id}:critical"  # No worker's id has a colon.
+
+
+def _entrance_rules(edge: Edge) -> list[str]:
+    """Return the rules that draw an entrance for a critical request, by weight. HAProxy skips one that is down."""
+    if not edge.entrances:
+        return []
+    rules = [
+        f"acl is_critical req.hdr({CRITICAL_HEADER}) -i true",
+        f"acl is_critical path {' '.join(CRITICAL_PATHS)}",
+    ]
+    remaining_weight = sum(each.weight for each in edge.entrances)
+    for each in edge.entrances:
+        is_drawn = f"{{ rand({remaining_weight}) lt {each.weight} }}"
+        rules.append(f"use-server {_entrance_name(each)} if is_critical {is_drawn}")
+        remaining_weight -= each.weight
+    # These apply if the one that was drawn is down, and so are all after it.
+    return rules + [f"use-server {_entrance_name(each)} if is_critical" for each in edge.entrances[:-1]]
 
 
 def _connection_rules(edge: Edge) -> list[str]:
@@ -316,11 +359,11 @@ def _watch_rules() -> list[str]:
 
 
 def _relays(edge: Edge) -> list[str]:
-    """Return a socket for each gateway, and the rule that connects the two."""
+    """Return a socket for each gateway and entrance, and the rule that connects the two."""
     lines: list[str] = []
-    for number, backend in enumerate(edge.backends, start=1):
+    for number, (relay, backend) in enumerate(_list_targets(edge).items(), start=1):
         lines += [
-            f"bind {_socket_address(number)} id {number}",
+            f"bind {_socket_address(relay)} id {number}",
             f"use-server {backend.id} if {{ so_id {number} }}",
             f"server {backend.id} {backend.address} init-addr libc,none",
         ]
@@ -357,6 +400,7 @@ def _repeat_rules() -> list[str]:
         "url": "url",
         "accept": "req.fhdr(Accept)",
         "thread": "req.fhdr(X-Thread-Id)",
+        "critical": f"req.fhdr({CRITICAL_HEADER})",
         "key": "req.fhdr(Idempotency-Key)",
         "body": "req.body",
     }

@@ -3,8 +3,22 @@
 from __future__ import annotations
 
 from coordinator.common.runtime.http.connection import HEAD_S
-from coordinator.fleet.tasks.edge.model import PROXY_KEY_PREFIX, WATCHED_HEADER, Edge
-from coordinator.fleet.tasks.edge.render.common import IDLE_CONNECTIONS, NOTICE, USER_REQUESTS_MAX, indent, scheme
+from coordinator.fleet.tasks.edge.model import (
+    CRITICAL_HEADER,
+    CRITICAL_PATHS,
+    PROXY_KEY_PREFIX,
+    WATCHED_HEADER,
+    Backend,
+    Edge,
+)
+from coordinator.fleet.tasks.edge.render.common import (
+    ENTRANCE_CONNECT_S,
+    IDLE_CONNECTIONS,
+    NOTICE,
+    USER_REQUESTS_MAX,
+    indent,
+    scheme,
+)
 
 NGINX_RELOAD_SETTING = "keepalive_min_timeout 10s;"
 """It belongs in the operator's nginx.conf, because nginx before 1.27.4 would reject a generated file that had it.
@@ -13,11 +27,7 @@ A longer time would keep nginx from closing idle connections when it runs out of
 
 def render_nginx(edge: Edge) -> str:
     """Render a file for nginx's `http` block."""
-    servers = [
-        f"server {backend.address} weight={backend.weight} max_fails=3 fail_timeout=30s;  # {backend.id}"
-        for backend in edge.backends
-    ] or ["server 127.0.0.1:1 down;  # No gateway is available, and nginx rejects an empty upstream."]
-    last_resort = [f"server {each.address} weight={each.weight} max_fails=0 backup;" for each in edge.backends]
+    critical_patterns = ['"~*^true " 1;', f'"~ ({"|".join(CRITICAL_PATHS)})$" 1;'] if edge.entrances else []
     settings = [f"listen {edge.listen}{' ssl' if edge.certificate else ''};", "server_name localhost;"]
     if edge.certificate:
         settings += [
@@ -53,14 +63,13 @@ map $http_authorization $agent_user_token {{
 }}
 limit_conn_zone $agent_user_token zone=agent_users:16m;
 
-upstream agent_backend {{
-    least_conn;
-    zone agent_backend 1m;
-{indent(servers)}
-    # Busy is not down: while all count as failed, use them all.
-{indent(last_resort)}
-    keepalive {IDLE_CONNECTIONS};
+map "$http_{CRITICAL_HEADER.lower().replace("-", "_")} $uri" $agent_is_critical {{
+{indent([*critical_patterns, "default 0;"])}
 }}
+
+{_upstream("agent_backend", edge.backends, last_resort=edge.backends)}
+
+{_upstream("agent_critical", edge.entrances, last_resort=edge.backends)}
 
 server {{
 {indent(settings)}
@@ -76,13 +85,32 @@ server {{
     proxy_set_header Host $host;
     proxy_set_header X-Real-IP $remote_addr;
     proxy_set_header Idempotency-Key $agent_idempotency_key;
-    proxy_next_upstream_tries {len(servers)};
+    proxy_next_upstream_tries {max(1, len(edge.backends))};
     proxy_set_header {WATCHED_HEADER} "";
     proxy_connect_timeout 5s;
     proxy_send_timeout 60s;
     proxy_read_timeout 60s;
 
     location / {{
+        # Only an error page can lead to a named location, which keeps the method, the URL and the body.
+        recursive_error_pages on;
+        error_page 418 = @critical;
+        if ($agent_is_critical) {{
+            return 418;
+        }}
+        proxy_pass {scheme(edge)}://agent_backend;
+        proxy_next_upstream error timeout non_idempotent;
+    }}
+
+    # Only one entrance is tried, because a firewall that blocks it probably blocks them all.
+    location @critical {{
+        proxy_pass {scheme(edge)}://agent_critical;
+        proxy_connect_timeout {ENTRANCE_CONNECT_S}s;
+        proxy_next_upstream off;
+        error_page 502 504 = @ordinary;
+    }}
+
+    location @ordinary {{
         proxy_pass {scheme(edge)}://agent_backend;
         proxy_next_upstream error timeout non_idempotent;
     }}
@@ -101,3 +129,20 @@ server {{
     }}
 }}
 """
+
+
+def _upstream(name: str, backends: tuple[Backend, ...], *, last_resort: tuple[Backend, ...]) -> str:
+    servers = [
+        f"server {backend.address} weight={backend.weight} max_fails=3 fail_timeout=30s;  # {backend.id}"
+        for backend in backends
+    ] or ["server 127.0.0.1:1 down;  # None is available, and nginx rejects an empty upstream."]
+    backups = [f"server {each.address} weight={each.weight} max_fails=0 backup;" for each in last_resort]
+    return f"""\
+upstream {name} {{
+    least_conn;
+    zone {name} 1m;
+{indent(servers)}
+    # Busy is not down: while all of those count as failed, use all gateways.
+{indent(backups)}
+    keepalive {IDLE_CONNECTIONS};
+}}"""

@@ -119,7 +119,7 @@ def test_plain_turns_and_a_second_user(open_tab: Open) -> None:
     assert other.user.request("POST", path, json={}).status_code == 400
     assert Tab(tab.node, tab.protocol, tab.user.chats.user(["echo"]), "chat").do("send", "hi").startswith("error")
     allowed = tab.user.request("OPTIONS", path, headers={"Origin": ORIGIN}).headers["Access-Control-Allow-Headers"]
-    assert set(tab.state["headers"]) <= {"accept", *allowed.lower().split(", ")}
+    assert {*tab.state["headers"], "x-critical"} <= {"accept", *allowed.lower().split(", ")}
 
 
 def test_an_attachment_reaches_the_model_once(open_tab: Open, chats: Chats) -> None:

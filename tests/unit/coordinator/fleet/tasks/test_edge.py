@@ -5,20 +5,26 @@ from xml.etree import ElementTree
 
 import pytest
 
-from coordinator.api.v1.catalog_pb2 import AppInstance, Catalog
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0, AppInstance, Catalog
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.fleet.tasks.edge.model import Backend, Edge, select_backends
+from coordinator.fleet.tasks.edge.model import CRITICAL_PATHS, Backend, Edge, select_backends, select_entrances
 from coordinator.fleet.tasks.edge.render.arr import render_arr
 from coordinator.fleet.tasks.edge.render.haproxy import find_old_relays, render_haproxy
 from coordinator.fleet.tasks.edge.render.nginx import render_nginx
+from worker_agent import App
+from worker_agent.channels import Phone
 
 
-def select(**instances: dict[str, Any]) -> tuple[Backend, ...]:
+def catalog_of(**instances: dict[str, Any]) -> Catalog:
     catalog = Catalog()
     for name, fields in instances.items():
         fields = {"gateway_address": f"{name}:8080", "is_alive": True, "weight": 1, **fields}
         catalog.instances[name].CopyFrom(AppInstance(id=name, **fields))
-    return select_backends(catalog)
+    return catalog
+
+
+def select(**instances: dict[str, Any]) -> tuple[Backend, ...]:
+    return select_backends(catalog_of(**instances))
 
 
 @pytest.mark.parametrize(
@@ -107,3 +113,35 @@ def test_haproxy_names_the_gateways_and_not_the_caller_s_host() -> None:
     lines = [line for line in render_haproxy(edge).splitlines() if "ssl verify" in line]
     assert lines
     assert all("sni str(worker.prod.coordinator) verifyhost worker.prod.coordinator" in line for line in lines)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"is_alive": False},
+        {"is_draining": True},
+        {"gateway_tls": False},
+        {"critical_address": ""},
+        {"critical_address": "a; include secrets; server b:80"},
+        {"critical_address": "[::1%a; include secrets]:80"},
+    ],
+)
+def test_only_a_usable_gateway_s_entrance_is_used(fields: dict[str, Any]) -> None:
+    """The workers of one machine share theirs."""
+    shared = {"critical_address": "a:7551", "gateway_tls": True}
+    other = {"critical_address": "b:7551", "gateway_tls": True, **fields}
+    assert select_entrances(catalog_of(a=shared, a2=shared, b=other)) == (Backend("a", "a:7551", 10, uses_tls=True),)
+
+
+def test_the_critical_paths_are_the_phone_channel_s() -> None:
+    """An entrance would refuse their tasks in any other class."""
+    app = App()
+
+    @app.task(serial="thread")
+    async def chat(message: str) -> None:
+        pass
+
+    app.channel(Phone(account_sid="AC1", auth_token="secret", number="+15550100", url="https://a.example"), task=chat)
+    assert set(app.webhooks) == set(CRITICAL_PATHS)
+    for action in ("route", "admit"):
+        assert app.handlers[f"channels.phone.{action}"].definition.priority == TASK_PRIORITY_P0
