@@ -27,19 +27,33 @@ HANDOFF_TIMEOUT_S = 1.0
 _log = logging.getLogger(__name__)
 
 
-async def create_agent(foundation: Foundation, *, accepted_cluster_id: str = "") -> WorkerAgent:
-    """Build a worker on a foundation that stays open until `run` has returned. Raises CoordinatorError or OSError."""
+async def create_agent(
+    foundation: Foundation, *, accepted_cluster_id: str = "", ready: asyncio.Event | None = None
+) -> WorkerAgent:
+    """Build a worker on a foundation that stays open until `run` has returned. Raises CoordinatorError or OSError.
+
+    Args:
+        ready: The event to use as `WorkerAgent.ready`, for a caller that already waits for it.
+    """
     # Both import large libraries, which is best done while the app is still loading.
     discovery = make_discovery(foundation.context.config)
     hooks = await foundation.tasks.prepare()
-    return WorkerAgent(foundation, discovery, hooks, accepted_cluster_id=accepted_cluster_id)
+    return WorkerAgent(
+        foundation, discovery, hooks, accepted_cluster_id=accepted_cluster_id, ready=ready or asyncio.Event()
+    )
 
 
 class WorkerAgent:
     """A worker process. It runs until it is stopped or the masters permanently end its session."""
 
     def __init__(
-        self, foundation: Foundation, discovery: Discovery, hooks: TaskHooks, *, accepted_cluster_id: str
+        self,
+        foundation: Foundation,
+        discovery: Discovery,
+        hooks: TaskHooks,
+        *,
+        accepted_cluster_id: str,
+        ready: asyncio.Event,
     ) -> None:
         context = foundation.context
         self._foundation = foundation
@@ -47,7 +61,7 @@ class WorkerAgent:
         self._step_grace_s = context.settings.step_grace_s
         self._stop_reason = ""
         self._stopping = asyncio.Event()
-        self.ready = asyncio.Event()
+        self.ready = ready
         """Set once the servers are listening and the session has started connecting."""
 
         self._cluster = ClusterParts(context, discovery, hooks, accepted_cluster_id=accepted_cluster_id)

@@ -19,13 +19,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from coordinator.common.config.env_file import EnvironmentFile, load_env_file, read_env_file
-from coordinator.common.config.loader import find_daemon_config, load, worker_settings
 from coordinator.common.config.machine_share import MachineShare
-from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.console.options import TOKEN_WITHOUT_JOIN, join_token_option
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.model.extras import check_extra
 from coordinator.common.runtime import logs
+from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.build import build_version, version_option
 from coordinator.common.runtime.entry_point import fail, new_event_loop, on_stop_signal
 from coordinator.common.runtime.files import named_working_directory
@@ -40,17 +39,18 @@ from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.common.runtime.reload import Reloader
 from coordinator.common.runtime.stalls import StallMonitor
 from coordinator.common.runtime.threads import in_thread
-from worker_agent.cluster.session.interface import End
 from worker_agent.common.process.environment import is_secret
-from worker_agent.common.process.priority import lower_priority
+from worker_agent.common.process.priority import lower_own_session_until, lower_priority
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # An instance lowers its priority before it imports much.
+    from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+    from worker_agent.cluster.session.interface import End
     from worker_agent.daemon.agent import WorkerAgent
 
 EXIT_TIMEOUT_S = 3.0
 """How long remaining threads may run after the agent has stopped."""
 
-_LoadConfig = Callable[[Mapping[str, str]], ClusterConfig]
+_LoadConfig = Callable[[Mapping[str, str]], "ClusterConfig"]
 _log = logging.getLogger(__name__)
 
 
@@ -139,6 +139,11 @@ def main(
     if token and env_file:
         # The file was loaded first. Its copy of the environment, which the app gets, is from before the erasure.
         env_file.inherited = {name: value for name, value in env_file.inherited.items() if token.strip() not in value}
+    if stateless:
+        lower_priority()
+    with without_garbage_collection():
+        from coordinator.common.config.loader import find_daemon_config, load, worker_settings
+
     config_path = find_daemon_config(config_path)
     try:
         if share:
@@ -167,6 +172,8 @@ def main(
         if env_file and any(is_secret(name) for name in read_env_file(env_file.path)):
             settings = replace(settings, hidden_paths=(*settings.hidden_paths, str(env_file.path)))
         settings = _with_certified_constraints(config, settings)
+        if settings.stateless:  # The configuration or the certificate can say so too.
+            lower_priority()
         if share:
             settings = share.settings(worker_id, first=settings)
         raise_open_file_limit()
@@ -202,6 +209,7 @@ def _join(
 
 def _join_locally(record: Path, worker_id: str, join: _LoadConfig) -> tuple[_LoadConfig, EnvironmentFile | None]:
     """Join as an instance on a master's machine. Return what reads its configuration, and its environment file."""
+    from coordinator.common.config.loader import load
     from coordinator.features.auth.enrolment.local_instance import LocalInstance
     from worker_agent.common.process.confinement.policy import secrets_of_worker
 
@@ -257,6 +265,11 @@ async def _run_agent(
 ) -> End:
     reloader = Reloader(partial(load_config, os.environ))
     shorten_collections()
+    ready = asyncio.Event()
+    background = BackgroundTasks()
+    if settings.stateless:
+        background.spawn(lower_own_session_until(ready))
+        await asyncio.sleep(0)  # The imports that follow block the loop.
     # Imported late so that `--version`, `--help` and configuration errors do not wait for gRPC to load.
     with without_garbage_collection():
         from worker_agent.daemon.foundation import open_foundation
@@ -271,7 +284,7 @@ async def _run_agent(
         await in_thread(build_version)
         from worker_agent.daemon.agent import create_agent
 
-        agent = await create_agent(foundation, accepted_cluster_id=accept_cluster)
+        agent = await create_agent(foundation, accepted_cluster_id=accept_cluster, ready=ready)
         stop_signal.add_done_callback(lambda done: _stop(agent, signal_name=done.result()))
         end = await _supervise(agent, reloader, config=config, settings=settings)
     _schedule_forced_exit(end)
@@ -283,22 +296,15 @@ def _stop(agent: WorkerAgent, *, signal_name: str) -> None:
 
 
 async def _supervise(agent: WorkerAgent, reloader: Reloader, *, config: ClusterConfig, settings: WorkerSettings) -> End:
-    """Run the agent, along with what concerns the whole process: reloads, its priority and its memory."""
+    """Run the agent, along with what concerns the whole process: reloads and its memory."""
     background = [asyncio.create_task(reloader.run(agent.reload)), asyncio.create_task(collect_when_due())]
-    if settings.stateless:
-        background.append(asyncio.create_task(_lower_priority_when(agent.ready)))
-    else:
+    if not settings.stateless:
         background.append(asyncio.create_task(trim_periodically()))
     with StallMonitor(config.session.for_worker(settings.stateless).suspect_s / 3):
         end = await agent.run()
     for task in background:
         task.cancel()
     return end
-
-
-async def _lower_priority_when(ready: asyncio.Event) -> None:
-    await ready.wait()  # Start at normal priority, so that scaling out stays fast on a busy machine.
-    lower_priority()
 
 
 def _schedule_forced_exit(end: End) -> None:

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from coordinator.common.config.addresses import join_address, split_address
-from coordinator.common.config.settings import WorkerSettings
+
+if TYPE_CHECKING:
+    from coordinator.common.config.settings import WorkerSettings
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,12 +13,14 @@ import sys
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from datetime import UTC, datetime
-from typing import TextIO
+from typing import TYPE_CHECKING, TextIO
 
-from coordinator.common.config.settings import LoggingSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.escaping import escape, safe_json
 from coordinator.common.runtime.variables import setting
+
+if TYPE_CHECKING:
+    from coordinator.common.config.settings import LoggingSettings
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 QUIET_LOGGERS = ("aiohttp.access", "asyncio", "grpc", "pysyncobj", "urllib3", "consul")

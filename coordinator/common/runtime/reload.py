@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
 
-from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime import logs, signals
 from coordinator.common.runtime.threads import in_thread
+
+if TYPE_CHECKING:
+    from coordinator.common.config.settings import ClusterConfig
 
 _log = logging.getLogger(__name__)
 

@@ -126,7 +126,7 @@ def test_idle_processes_have_only_the_known_frequent_timers(cluster: LocalCluste
 def test_only_stateless_workers_yield_the_cpu(cluster: LocalCluster) -> None:
     stateful, stateless = (psutil.Process(cluster.process(name).process_id) for name in cluster.worker_ids)
     normal = psutil.Process().nice()
-    wait_until(lambda: stateless.nice() >= BACKGROUND_NICE, "a lower priority")
+    assert stateless.nice() >= BACKGROUND_NICE
     assert all(child.nice() >= BACKGROUND_NICE for child in stateless.children())
     assert stateful.nice() == normal
 

@@ -2,6 +2,12 @@
 
 One machine can run hundreds of them. At equal priority they would starve its masters and its workers with shards, and
 then keep it saturated by reconnecting to them.
+
+An instance that starts must not outrank those that serve, because its start takes the CPU time of hundreds of turns.
+It is not put below them either, so that scaling out goes on while they are busy.
+
+Outside a CPU cgroup, Linux divides its time among sessions first, whatever their processes' nice values. Each session
+has a nice value of its own, called its autogroup's, which begins at 0.
 """
 
 from __future__ import annotations
@@ -12,8 +18,6 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-import psutil
-
 BACKGROUND_NICE = 10
 """A ninth of the normal share of CPU time. At 19 it is a seventieth, and a busy machine stalls a worker for a lease."""
 HANDLER_NICE = 4
@@ -23,17 +27,29 @@ AUTOGROUP_RETRY_S = 0.1
 
 
 def lower_priority() -> None:
-    """Raise the nice value of this process and its descendants to `BACKGROUND_NICE`. Later children inherit it."""
+    """Raise the nice value of this process to `BACKGROUND_NICE`. Its later threads and children inherit that."""
     if sys.platform != "linux":  # On Windows, a lower priority class gets almost no time on a busy machine.
         return
-    own = psutil.Process()
-    # tree.py would miss a child that is just being started. This scan happens only once.
-    for process in (own, *own.children(recursive=True)):
-        with suppress(psutil.Error):
-            for thread in process.threads():  # Linux has a nice value per thread.
-                with suppress(OSError):
-                    nice = max(BACKGROUND_NICE, os.getpriority(os.PRIO_PROCESS, thread.id))
-                    os.setpriority(os.PRIO_PROCESS, thread.id, nice)
+    with suppress(OSError):
+        for thread_id in map(int, os.listdir("/proc/self/task")):  # Linux has a nice value per thread.
+            with suppress(OSError):
+                nice = max(BACKGROUND_NICE, os.getpriority(os.PRIO_PROCESS, thread_id))
+                os.setpriority(os.PRIO_PROCESS, thread_id, nice)
+
+
+async def lower_own_session_until(ready: asyncio.Event) -> None:
+    """Give a session that this process leads no more CPU time than a handler's, until `ready` is set.
+
+    After that, the instance's event loop must go before its handlers again. A shared session is left alone.
+    """
+    if sys.platform != "linux" or os.getsid(0) != os.getpid():
+        return
+    with suppress(OSError):
+        description = Path("/proc/self/autogroup").read_text()  # noqa: ASYNC240 - such as "/autogroup-51 nice 0".
+        if description.endswith(" nice 0\n"):  # Otherwise the operator has chosen a value.
+            await set_session_nice(os.getpid(), HANDLER_NICE)
+            await ready.wait()
+            await set_session_nice(os.getpid(), 0)
 
 
 async def lower_session_priority(leader_id: int, nice: int = BACKGROUND_NICE) -> None:
@@ -42,7 +58,14 @@ async def lower_session_priority(leader_id: int, nice: int = BACKGROUND_NICE) ->
         return
     with suppress(OSError):
         os.setpriority(os.PRIO_PGRP, leader_id, max(nice, os.getpriority(os.PRIO_PGRP, leader_id)))
-        # Outside a CPU cgroup, Linux divides its time among sessions first, whatever their processes' nice values.
+        await set_session_nice(leader_id, nice)
+
+
+async def set_session_nice(leader_id: int, nice: int) -> None:
+    """Set the nice value of a process's session. Unlike a process's, it can go back to 0. Cancel this when it exits."""
+    if sys.platform != "linux":
+        return
+    with suppress(OSError):
         while True:
             with suppress(BlockingIOError):
                 Path(f"/proc/{leader_id}/autogroup").write_text(str(nice))  # noqa: ASYNC240

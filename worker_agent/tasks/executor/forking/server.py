@@ -25,6 +25,7 @@ from coordinator.common.runtime.threads import in_thread
 from worker_agent.common.process import tree
 from worker_agent.common.process.child import RunProcess, describe_exit
 from worker_agent.common.process.confinement.inherited import InheritedConfinement
+from worker_agent.common.process.priority import set_session_nice
 from worker_agent.common.process.temporary import create_directory
 from worker_agent.common.process.watchdog import Watchdog
 from worker_agent.common.protocol.forking import PACKET_BYTES_MAX, SERVER_MODULE, Answer, Fork, Prepare, Reap
@@ -78,12 +79,21 @@ class _ForkedProcess:
 class ForkServer:
     """Starts a fork server. It ends once it is released and its last process has ended."""
 
-    def __init__(self, launch: Launch, watchdog: Watchdog, *, release_root: str, imports_app_libraries: bool) -> None:
+    def __init__(
+        self,
+        launch: Launch,
+        watchdog: Watchdog,
+        *,
+        release_root: str,
+        imports_app_libraries: bool,
+        session_nice: int = 0,
+    ) -> None:
         self.id = new_run_id()
         self.launch = launch
         self.prepared = asyncio.Event()
         """Set when it has imported the libraries, or has failed to."""
         self._watchdog = watchdog
+        self._session_nice = session_nice
         self._loop = asyncio.get_running_loop()
         self._child: RunProcess | None = None
         self._failure = ""
@@ -207,6 +217,9 @@ class ForkServer:
             tree.note_children(self._child.process_id, has_children=False)  # Each fork is added by itself.
             preparing = asyncio.create_task(self._prepare(request))
             watching = asyncio.create_task(self._watch(self._child))
+            if self._session_nice:
+                lowering = asyncio.create_task(set_session_nice(self._child.process_id, self._session_nice))
+                watching.add_done_callback(lambda _: lowering.cancel())
             await self._ending.wait()
             if self.prepared.is_set():
                 self._control.shutdown(socket.SHUT_WR)

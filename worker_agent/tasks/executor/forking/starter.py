@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from worker_agent.common.process.child import RunProcess, has_pidfds
 from worker_agent.common.process.confinement.plan import Confinement
+from worker_agent.common.process.priority import HANDLER_NICE
 from worker_agent.common.process.watchdog import Watchdog
 from worker_agent.common.protocol.forking import HANDLER_MODULE, Fork
 from worker_agent.tasks.executor.environment import AppEnvironment
@@ -42,10 +43,12 @@ class _Version:
 class ProcessStarter:
     """Starts the handler processes of one instance, and owns their fork servers."""
 
-    def __init__(self, app: str, confinement: Confinement, watchdog: Watchdog) -> None:
+    def __init__(self, app: str, confinement: Confinement, watchdog: Watchdog, *, is_instance: bool = False) -> None:
         self._app = app
         self._confinement = confinement
         self._watchdog = watchdog
+        self._session_nice = HANDLER_NICE if is_instance else 0
+        """Of the servers. The imports of an instance must not outrank the handlers of the machine's other ones."""
         self._versions: dict[str, _Version] = {}
         """The start parameters and fork server of each app version in use, by `AppEnvironment.id`, oldest first."""
         self._servers: set[ForkServer] = set()
@@ -114,6 +117,7 @@ class ProcessStarter:
             self._watchdog,
             release_root=release_root,
             imports_app_libraries=version.imports_app_libraries,
+            session_nice=self._session_nice,
         )
         version.server = server
         self._servers.add(server)

@@ -32,6 +32,7 @@ async def supervisor(monkeypatch: pytest.MonkeyPatch, hooks: AsyncMock) -> Async
             retire=retired.set,
             confine=Mock(),
             lower_priority=Mock(),
+            restore_priority=Mock(),
             start=hooks,
             usage=usage,
         )
