@@ -16,7 +16,7 @@ KEEPALIVE_MS = 10_000
 KEEPALIVE_TIMEOUT_MS = 5_000
 
 HANDSHAKE_TIMEOUT_MS = 3_000
-"""How long a server waits for a new connection's TLS handshake. gRPC's default is two minutes."""
+"""How long either end waits for a new connection's handshake. gRPC's defaults are 20 s and two minutes."""
 
 FAILED_IDLE_S = 10.0
 """An unused channel that cannot connect is closed after this long. gRPC would redial every second forever."""
@@ -56,7 +56,8 @@ def channel_options() -> Options:
         ("grpc.http2.ping_timeout_ms", KEEPALIVE_TIMEOUT_MS),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.initial_reconnect_backoff_ms", 100),
-        ("grpc.min_reconnect_backoff_ms", 1_000),
+        # Despite its name, this is the timeout of one attempt. Abandoning one costs a busy peer a handshake.
+        ("grpc.min_reconnect_backoff_ms", HANDSHAKE_TIMEOUT_MS),
         ("grpc.max_reconnect_backoff_ms", 1_000),
         # Cluster traffic must not go through an HTTP proxy configured in the environment.
         ("grpc.enable_http_proxy", 0),
