@@ -3,17 +3,55 @@
 from __future__ import annotations
 
 import re
+import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from functools import cache, partial
 from importlib import import_module
 from operator import attrgetter
-from typing import Any, ClassVar, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from google.protobuf.message import Message
 
 _RECORDS: dict[str, type[Record]] = {}
 """By the full name of the message."""
+_DEFERRED: dict[type, Callable[[type], object]] = {}
+"""The classes that are not dataclasses yet, each with the decorator that makes it one."""
+_completing = threading.RLock()
+
+
+def deferred_dataclass(**options: bool) -> Callable[[type], type]:
+    """Like `dataclass`, for a `Record`, but wait until the class is first instantiated or inspected.
+
+    Generating the methods of all records takes a tenth of a program's imports, and most programs use a few.
+    """
+
+    def defer(cls: type) -> type:
+        _DEFERRED[cls] = dataclass(**options)
+        for name in ("__dataclass_fields__", "__dataclass_params__"):
+            setattr(cls, name, _CompletesOnAccess(cls, name))
+        return cls
+
+    return defer
+
+
+class _CompletesOnAccess:
+    """Stands for a class attribute until `dataclass` replaces it."""
+
+    def __init__(self, cls: type, name: str) -> None:
+        self._cls = cls
+        self._name = name
+
+    def __get__(self, _instance: object, _owner: type) -> Any:
+        _complete(self._cls)
+        return getattr(self._cls, self._name)
+
+
+def _complete(cls: type) -> None:
+    with _completing:
+        if cls in _DEFERRED:
+            _DEFERRED[cls](cls)
+            del _DEFERRED[cls]  # Only now, so that another thread waits for the lock.
 
 
 @dataclass(frozen=True, eq=False)
@@ -28,6 +66,13 @@ class Record:
         file, _, name = proto.partition(".")
         cls._MESSAGE = f"coordinator.api.v1.{file}_pb2", name
         _RECORDS[f"coordinator.v1.{name}"] = cls
+
+    if not TYPE_CHECKING:  # A type checker must see the arguments of `__init__`.
+
+        def __new__(cls, *_arguments, **_values):
+            if cls in _DEFERRED:
+                _complete(cls)
+            return super().__new__(cls)
 
     def __bool__(self) -> bool:
         return not self._is_absent

@@ -9,32 +9,18 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from typing import Self
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Self
 
-from coordinator.apps.connections.client import AsyncConnectionsClient, ConnectionsClient
-from coordinator.apps.deployments.client import AsyncDeploymentsClient, DeploymentsClient
-from coordinator.apps.residents.client import AsyncResidentsClient, ResidentsClient
 from coordinator.apps.schedules.client import AsyncSchedulesClient, SchedulesClient
-from coordinator.apps.secrets.client import AsyncSecretsClient, SecretsClient
-from coordinator.apps.threads.client import AsyncThreadsClient, ThreadsClient
-from coordinator.apps.users.client import AsyncUsersClient, UsersClient
 from coordinator.client.internal import AsyncInternalClient, InternalClient
 from coordinator.client.state import AsyncStateClient, StateClient
+from coordinator.common.feature_list import resolve
 from coordinator.common.rpc.admin import AdminClient, AsyncAdminClient
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.locator import ClusterLocator, StrPath
 from coordinator.common.tls.credentials import Credentials
-from coordinator.features.auth.access.client import AccessClient, AsyncAccessClient
-from coordinator.features.auth.enrolment.client import AsyncJoinTokensClient, JoinTokensClient
-from coordinator.features.auth.tokens.client import AsyncTokensClient, TokensClient
-from coordinator.features.blobs.client import AsyncBlobsClient, BlobsClient
-from coordinator.features.cron.client import AsyncCronClient, CronClient
-from coordinator.fleet.monitoring.alerts.client import AlertsClient, AsyncAlertsClient
-from coordinator.fleet.monitoring.client import AsyncMetricsClient, MetricsClient
 from coordinator.fleet.quotas.client import AsyncQuotasClient, QuotasClient
-from coordinator.fleet.scaling.autoscaling.client import AsyncScalingClient, ScalingClient
-from coordinator.fleet.scaling.bottlenecks.client import AsyncBottlenecksClient, BottlenecksClient
-from coordinator.fleet.scaling.provisioning.client import AsyncInstancesClient, InstancesClient
 from coordinator.fleet.tasks.client import (
     AsyncPoolsClient,
     AsyncQueuesClient,
@@ -45,11 +31,61 @@ from coordinator.fleet.tasks.client import (
     open_router,
 )
 
+if TYPE_CHECKING:
+    from coordinator.apps.connections.client import AsyncConnectionsClient, ConnectionsClient
+    from coordinator.apps.deployments.client import AsyncDeploymentsClient, DeploymentsClient
+    from coordinator.apps.residents.client import AsyncResidentsClient, ResidentsClient
+    from coordinator.apps.secrets.client import AsyncSecretsClient, SecretsClient
+    from coordinator.apps.threads.client import AsyncThreadsClient, ThreadsClient
+    from coordinator.apps.users.client import AsyncUsersClient, UsersClient
+    from coordinator.features.auth.access.client import AccessClient, AsyncAccessClient
+    from coordinator.features.auth.enrolment.client import AsyncJoinTokensClient, JoinTokensClient
+    from coordinator.features.auth.tokens.client import AsyncTokensClient, TokensClient
+    from coordinator.features.blobs.client import AsyncBlobsClient, BlobsClient
+    from coordinator.features.cron.client import AsyncCronClient, CronClient
+    from coordinator.fleet.monitoring.alerts.client import AlertsClient, AsyncAlertsClient
+    from coordinator.fleet.monitoring.client import AsyncMetricsClient, MetricsClient
+    from coordinator.fleet.scaling.autoscaling.client import AsyncScalingClient, ScalingClient
+    from coordinator.fleet.scaling.bottlenecks.client import AsyncBottlenecksClient, BottlenecksClient
+    from coordinator.fleet.scaling.provisioning.client import AsyncInstancesClient, InstancesClient
+
 TIMEOUT_S = 10.0
+
+
+def _on_first_use(target: str) -> Any:
+    """Declare a namespace whose class, "module:name", is imported on first use. Workers and most programs use few."""
+
+    def create(client: AsyncClusterClient | ClusterClient) -> Any:
+        return client._connection.shared(resolve(target))
+
+    return cached_property(create)
 
 
 class AsyncClusterClient(AsyncAdminClient):
     """An asyncio client, bound to the event loop that first uses it. See `connect_async`."""
+
+    blobs: AsyncBlobsClient = _on_first_use("coordinator.features.blobs.client:AsyncBlobsClient")
+    deployments: AsyncDeploymentsClient = _on_first_use("coordinator.apps.deployments.client:AsyncDeploymentsClient")
+    residents: AsyncResidentsClient = _on_first_use("coordinator.apps.residents.client:AsyncResidentsClient")
+    secrets: AsyncSecretsClient = _on_first_use("coordinator.apps.secrets.client:AsyncSecretsClient")
+    connections: AsyncConnectionsClient = _on_first_use("coordinator.apps.connections.client:AsyncConnectionsClient")
+    threads: AsyncThreadsClient = _on_first_use("coordinator.apps.threads.client:AsyncThreadsClient")
+    users: AsyncUsersClient = _on_first_use("coordinator.apps.users.client:AsyncUsersClient")
+    cron: AsyncCronClient = _on_first_use("coordinator.features.cron.client:AsyncCronClient")
+    metrics: AsyncMetricsClient = _on_first_use("coordinator.fleet.monitoring.client:AsyncMetricsClient")
+    alerts: AsyncAlertsClient = _on_first_use("coordinator.fleet.monitoring.alerts.client:AsyncAlertsClient")
+    scaling: AsyncScalingClient = _on_first_use("coordinator.fleet.scaling.autoscaling.client:AsyncScalingClient")
+    instances: AsyncInstancesClient = _on_first_use(
+        "coordinator.fleet.scaling.provisioning.client:AsyncInstancesClient"
+    )
+    bottlenecks: AsyncBottlenecksClient = _on_first_use(
+        "coordinator.fleet.scaling.bottlenecks.client:AsyncBottlenecksClient"
+    )
+    access: AsyncAccessClient = _on_first_use("coordinator.features.auth.access.client:AsyncAccessClient")
+    tokens: AsyncTokensClient = _on_first_use("coordinator.features.auth.tokens.client:AsyncTokensClient")
+    join_tokens: AsyncJoinTokensClient = _on_first_use(
+        "coordinator.features.auth.enrolment.client:AsyncJoinTokensClient"
+    )
 
     def __init__(
         self,
@@ -63,27 +99,11 @@ class AsyncClusterClient(AsyncAdminClient):
         connection = Connection(addresses, timeout_s=timeout_s, credentials=credentials, rng=rng)
         super().__init__(connection)
         self.state = connection.shared(AsyncStateClient)
-        self.blobs = connection.shared(AsyncBlobsClient)
         self.tasks = connection.shared(AsyncTasksClient)
         self.queues = connection.shared(AsyncQueuesClient)
         self.pools = connection.shared(AsyncPoolsClient)
-        self.deployments = connection.shared(AsyncDeploymentsClient)
-        self.residents = connection.shared(AsyncResidentsClient)
         self.schedules = connection.shared(AsyncSchedulesClient)
-        self.secrets = connection.shared(AsyncSecretsClient)
-        self.connections = connection.shared(AsyncConnectionsClient)
-        self.threads = connection.shared(AsyncThreadsClient)
-        self.users = connection.shared(AsyncUsersClient)
-        self.cron = connection.shared(AsyncCronClient)
         self.quotas = connection.shared(AsyncQuotasClient)
-        self.metrics = connection.shared(AsyncMetricsClient)
-        self.alerts = connection.shared(AsyncAlertsClient)
-        self.scaling = connection.shared(AsyncScalingClient)
-        self.instances = connection.shared(AsyncInstancesClient)
-        self.bottlenecks = connection.shared(AsyncBottlenecksClient)
-        self.access = connection.shared(AsyncAccessClient)
-        self.tokens = connection.shared(AsyncTokensClient)
-        self.join_tokens = connection.shared(AsyncJoinTokensClient)
         self.internal = connection.shared(AsyncInternalClient)
         self.task_router = connection.shared(open_router)
         self.master_connections = connection.masters
@@ -105,6 +125,23 @@ class AsyncClusterClient(AsyncAdminClient):
 class ClusterClient(AdminClient):
     """A blocking client that any number of threads may share. See `connect`."""
 
+    blobs: BlobsClient = _on_first_use("coordinator.features.blobs.client:BlobsClient")
+    deployments: DeploymentsClient = _on_first_use("coordinator.apps.deployments.client:DeploymentsClient")
+    residents: ResidentsClient = _on_first_use("coordinator.apps.residents.client:ResidentsClient")
+    secrets: SecretsClient = _on_first_use("coordinator.apps.secrets.client:SecretsClient")
+    connections: ConnectionsClient = _on_first_use("coordinator.apps.connections.client:ConnectionsClient")
+    threads: ThreadsClient = _on_first_use("coordinator.apps.threads.client:ThreadsClient")
+    users: UsersClient = _on_first_use("coordinator.apps.users.client:UsersClient")
+    cron: CronClient = _on_first_use("coordinator.features.cron.client:CronClient")
+    metrics: MetricsClient = _on_first_use("coordinator.fleet.monitoring.client:MetricsClient")
+    alerts: AlertsClient = _on_first_use("coordinator.fleet.monitoring.alerts.client:AlertsClient")
+    scaling: ScalingClient = _on_first_use("coordinator.fleet.scaling.autoscaling.client:ScalingClient")
+    instances: InstancesClient = _on_first_use("coordinator.fleet.scaling.provisioning.client:InstancesClient")
+    bottlenecks: BottlenecksClient = _on_first_use("coordinator.fleet.scaling.bottlenecks.client:BottlenecksClient")
+    access: AccessClient = _on_first_use("coordinator.features.auth.access.client:AccessClient")
+    tokens: TokensClient = _on_first_use("coordinator.features.auth.tokens.client:TokensClient")
+    join_tokens: JoinTokensClient = _on_first_use("coordinator.features.auth.enrolment.client:JoinTokensClient")
+
     def __init__(
         self,
         masters: Sequence[str] | Connection,
@@ -121,28 +158,13 @@ class ClusterClient(AdminClient):
         else:
             connection = Connection(masters, timeout_s=timeout_s, credentials=credentials)
         super().__init__(connection)
+        self._connection = connection
         self.state = StateClient(connection)
-        self.blobs = BlobsClient(connection)
         self.tasks = TasksClient(connection)
         self.queues = QueuesClient(connection)
         self.pools = PoolsClient(connection)
-        self.deployments = DeploymentsClient(connection)
-        self.residents = ResidentsClient(connection)
         self.schedules = SchedulesClient(connection)
-        self.secrets = SecretsClient(connection)
-        self.connections = ConnectionsClient(connection)
-        self.threads = ThreadsClient(connection)
-        self.users = UsersClient(connection)
-        self.cron = CronClient(connection)
         self.quotas = QuotasClient(connection)
-        self.metrics = MetricsClient(connection)
-        self.alerts = AlertsClient(connection)
-        self.scaling = ScalingClient(connection)
-        self.instances = InstancesClient(connection)
-        self.bottlenecks = BottlenecksClient(connection)
-        self.access = AccessClient(connection)
-        self.tokens = TokensClient(connection)
-        self.join_tokens = JoinTokensClient(connection)
         self.internal = InternalClient(connection)
 
     def close(self) -> None:

@@ -35,10 +35,15 @@ only default values, and is false. `dataclasses.asdict` and `dataclasses.replace
 
 import builtins
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Literal, TypeAlias
+from dataclasses import field
+from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from coordinator.api.conversion import Record
+
+if TYPE_CHECKING:
+    from dataclasses import dataclass
+else:
+    from coordinator.api.conversion import deferred_dataclass as dataclass
 '''
 
 

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
-from coordinator.api import records
 from coordinator.api.v1.thread_pb2 import ExpectedAnswer
 from coordinator.fleet.tasks.schemas import compile_schema
+
+if TYPE_CHECKING:
+    from coordinator.api import records
 
 NEEDS_FORM = "This question needs a form, which is not available here. Please answer it in the app."
 """What a client says in place of its buttons, if a yes does not fit."""

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack, closing, nullcontext
 from functools import partial
 from inspect import iscoroutinefunction
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from coordinator.common.model.errors import InvalidRequest, QuotaTooSmall
@@ -30,7 +30,6 @@ from worker_agent.handler.model_clients import preload
 from worker_agent.runtime.app_code import handler_package
 from worker_agent.runtime.attachments import ChatMessages
 from worker_agent.runtime.batching import TaskBatcher
-from worker_agent.runtime.browser.pool import BrowserPool
 from worker_agent.runtime.cache.tiered import TieredCache
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.llm.metered_http.intercept import meter_clients
@@ -60,14 +59,19 @@ from worker_agent.runtime.tracing import FIRST_SPAN_VALUE, attempt_span
 from worker_agent.runtime.values.blobs import TaskBlobs, store_changes
 from worker_agent.runtime.values.field_changes import UnknownFields, UnreadableValue
 from worker_agent.runtime.values.payloads import encode
-from worker_agent.runtime.workspace.copies import Copies
 from worker_agent.sdk.app import App
-from worker_agent.sdk.browser import user_owner
 from worker_agent.sdk.caller_history import with_converted_parts, without_authority
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.guard import Guard
 from worker_agent.sdk.handler import Handler
 from worker_agent.sdk.internals import Internals
+
+if TYPE_CHECKING:
+    from worker_agent.runtime.workspace.copies import Copies
+
+# Only an app that uses a browser or a workspace imports these.
+_BROWSERS = "worker_agent.runtime.browser.pool"
+_COPIES = "worker_agent.runtime.workspace.copies"
 
 
 def describe_error(error: BaseException) -> str:
@@ -118,6 +122,8 @@ class Runner:
         for hook in self._app.startup_hooks:
             await self._invoke_for_nobody(hook)
         if self._app.launches_browser:
+            from worker_agent.runtime.browser.pool import BrowserPool
+
             await self._resources.get(BrowserPool).start()
 
     async def preload_models(self) -> None:
@@ -136,17 +142,30 @@ class Runner:
         """Drop what this process keeps for an erased user."""
         if cache := self._resources.find(TieredCache):
             cache.forget(key_prefix(self._resources.settings, user))
-        if browsers := self._resources.find(BrowserPool):
-            await browsers.forget(user_owner(user))
-        if copies := self._resources.find(Copies):
+        if _BROWSERS in sys.modules:
+            from worker_agent.runtime.browser.pool import BrowserPool
+            from worker_agent.sdk.browser import user_owner
+
+            if browsers := self._resources.find(BrowserPool):
+                await browsers.forget(user_owner(user))
+        if copies := self._find_copies():
             await copies.forget(user)
 
     async def trim_copies(self, share: float) -> bool:
         """Set this process's share of the cache of workspaces, and evict the excess. Return whether any copy stays."""
-        copies = self._resources.get(Copies)
+        copies = self._find_copies()
+        if copies is None:
+            return False
         copies.share = share
         await copies.trim()
         return copies.cost_bytes > 0
+
+    def _find_copies(self) -> Copies | None:
+        if _COPIES not in sys.modules:
+            return None
+        from worker_agent.runtime.workspace.copies import Copies
+
+        return self._resources.find(Copies)
 
     async def run(
         self, invocation: Invocation, runtime: Runtime, on_start: Callable[[], object] = lambda: None

@@ -7,8 +7,6 @@ import base64
 import json
 import math
 import time
-import urllib.request
-from http.client import HTTPException
 from typing import Any
 
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Unreachable
@@ -122,6 +120,9 @@ class GooglePubSub(Verifier):
         return self._certificates[key_id]
 
     async def _refresh(self) -> None:
+        import urllib.request
+        from http.client import HTTPException
+
         def download() -> dict[str, str]:
             with urllib.request.urlopen(self._certificates_url, timeout=FETCH_TIMEOUT_S) as response:
                 return dict(json.load(response))

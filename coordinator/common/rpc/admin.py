@@ -8,9 +8,7 @@ from collections.abc import AsyncGenerator, Iterable
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import cluster_pb2
-from coordinator.common.model import Member
 from coordinator.common.model.clock import check_period
-from coordinator.common.model.codec import member_to_proto
 from coordinator.common.model.errors import CoordinatorError, Expired, RefusalReason, Refused
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
@@ -84,6 +82,9 @@ class AsyncMastersClient(Namespace):
             peer_address: Its Raft address.
             http_address: Its address for health checks and metrics.
         """
+        from coordinator.common.model import Member
+        from coordinator.common.model.codec import member_to_proto
+
         member = member_to_proto(Member(master_id, grpc_address, peer_address, http_address))
         await self._masters.call(lambda link: link.cluster.AddMaster, cluster_pb2.AddMasterRequest(member=member))
 

@@ -7,7 +7,7 @@ for a checkout and its wheel, and changes with a local edit.
 import hashlib
 import os
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 import click
@@ -17,6 +17,7 @@ import coordinator
 PACKAGES = ("coordinator", "worker_agent")
 SUFFIXES = (".py", ".ps1", ".html", ".css", ".js")
 ID_LENGTH = 8
+READ_BYTES = 65_536
 
 
 def build_id(root: Path) -> str:
@@ -32,10 +33,20 @@ def build_id(root: Path) -> str:
                     paths[f"{prefix}/{name}"] = os.path.join(directory, name)
     digest = hashlib.sha256()
     for name, path in sorted(paths.items()):
-        with open(path, "rb", buffering=0) as file:  # With `Path`, reading a thousand small files takes twice as long.
-            content = file.read().replace(b"\r\n", b"\n")  # Git converts line ends on Windows.
+        content = _read(path)
+        if b"\r" in content:  # Git converts line ends on Windows.
+            content = content.replace(b"\r\n", b"\n")
         digest.update(name.encode() + b"\0" + content + b"\0")
     return digest.hexdigest()[:ID_LENGTH]
+
+
+def _read(path: str) -> bytes:
+    """Read a file with as few system calls as possible. Every daemon reads two thousand when it starts."""
+    descriptor = os.open(path, os.O_RDONLY | getattr(os, "O_BINARY", 0))
+    try:
+        return b"".join(iter(partial(os.read, descriptor, READ_BYTES), b""))
+    finally:
+        os.close(descriptor)
 
 
 @cache

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from pathlib import Path
 from types import TracebackType
 from typing import BinaryIO
-
-import filelock
 
 from coordinator.common.model.errors import DefiniteError
 from coordinator.common.runtime.accounts import check_access
@@ -88,6 +87,16 @@ class DirectoryLock:
 
 def lock_file(file: BinaryIO) -> None:
     """Lock an open file until it is closed. Raises BlockingIOError if it is already locked."""
-    # filelock.FileLock would truncate the file, and callers keep data in it.
-    if not filelock.lock_descriptor(file.fileno(), blocking=False):
-        raise BlockingIOError("the file is already locked")
+    if sys.platform == "win32":
+        import filelock  # It is slow to import, and only calls `flock` elsewhere.
+
+        # filelock.FileLock would truncate the file, and callers keep data in it.
+        if not filelock.lock_descriptor(file.fileno(), blocking=False):
+            raise BlockingIOError("the file is already locked")
+    else:
+        import fcntl
+
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except PermissionError:  # Some network file systems answer so.
+            raise BlockingIOError("the file is already locked") from None

@@ -100,7 +100,7 @@ def _type(schema: Json) -> str:
 
 def namespaces() -> Iterator[str]:
     """Describe each group of the client's methods. The async classes have the signatures and docstrings."""
-    for name, value in sorted(vars(client.AsyncClusterClient(["localhost:1"])).items()):
+    for name, value in inspect.getmembers(client.AsyncClusterClient(["localhost:1"])):
         if isinstance(value, Namespace) and name != "internal":
             yield _document(type(value), heading=f"cluster.{name}", toc_label=f"cluster.{name}")
 

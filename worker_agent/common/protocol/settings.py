@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import NamedTuple, Self
+from typing import TYPE_CHECKING, NamedTuple, Self
 
 from coordinator.common.config.sdk import (
     BrowserSettings,
@@ -13,7 +13,9 @@ from coordinator.common.config.sdk import (
     SandboxSettings,
     WorkspaceSettings,
 )
-from coordinator.common.config.settings import ClusterConfig
+
+if TYPE_CHECKING:
+    from coordinator.common.config.settings import ClusterConfig
 
 
 @dataclass(frozen=True)

@@ -3,6 +3,8 @@
 A user token is a JWT, signed with an Ed25519 key that is derived from the service token's secret. The cluster stores
 only the public key, so a server that verifies user tokens cannot create them. A user token is valid only in the
 cluster that has this key, and only while the service token is.
+
+`jwt` is imported on first use, because every client and worker imports this module.
 """
 
 from __future__ import annotations
@@ -12,7 +14,6 @@ import time
 from collections.abc import Iterable
 from typing import NamedTuple
 
-import jwt
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from coordinator.common.model.errors import InvalidRequest, Unauthenticated
@@ -72,6 +73,8 @@ def mint_user_token(
     Raises:
         InvalidRequest: An argument is invalid.
     """
+    import jwt
+
     if not secret.startswith(SECRET_PREFIX):
         raise InvalidRequest("only a token from `clusterctl tokens create` can sign user tokens; pass its secret")
     if not user:
@@ -96,6 +99,8 @@ def mint_user_token(
 
 def claimed_key(token: str) -> bytes | None:
     """Return the public key that a user token names, without verifying it, or None if it is not a user token."""
+    import jwt
+
     try:
         return bytes.fromhex(jwt.get_unverified_header(token)["kid"]) if len(token) <= CHARS_MAX else None
     except jwt.PyJWTError, KeyError, ValueError, RecursionError:
@@ -104,6 +109,8 @@ def claimed_key(token: str) -> bytes | None:
 
 def verify(token: str, key: bytes) -> Claims:
     """Check a user token's signature and form, but not the time. Raises Unauthenticated."""
+    import jwt
+
     try:
         claims = jwt.decode(
             token,

@@ -52,7 +52,7 @@ def client_api() -> list[Any]:
     return exported(coordinator.client.__name__) + [
         type(value)
         for client in (ClusterClient(["m1:1"]), AsyncClusterClient(["m1:1"]))
-        for name, value in vars(client).items()
+        for name, value in inspect.getmembers(client)
         if isinstance(value, Namespace | BlockingNamespace) and name != "internal"
     ]
 

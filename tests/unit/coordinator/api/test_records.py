@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import pickle
-from dataclasses import asdict, replace
+from collections.abc import Callable
+from dataclasses import FrozenInstanceError, asdict, field, fields, replace
 from typing import Any
 
 import pytest
+from pydantic import TypeAdapter
 
-from coordinator.api import records
-from coordinator.api.conversion import Record, from_proto, map_value, to_proto
+from coordinator.api import conversion, records
+from coordinator.api.conversion import Record, deferred_dataclass, from_proto, map_value, to_proto
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.rpc.connection import encode_record
@@ -35,11 +37,36 @@ def filled(descriptor: Any) -> dict[str, Any]:
 
 def test_every_record_keeps_every_field() -> None:
     """`clusterctl -o json` prints the message that it gets back from a record."""
-    for kind in Record.__subclasses__():
+    for kind in conversion._RECORDS.values():
         empty = to_proto(kind())
         assert not empty.ListFields()
         message = type(empty)(**filled(empty.DESCRIPTOR))
         assert to_proto(from_proto(kind, message)) == message
+
+
+@pytest.mark.parametrize(
+    "first_use",
+    [
+        lambda kind: kind(role="worker").members == [],
+        lambda kind: [each.name for each in fields(kind)] == ["role", "members"],
+        lambda kind: TypeAdapter(kind).validate_python({"role": "worker"}).role == "worker",
+    ],
+    ids=["an instance", "its fields", "pydantic"],
+)
+def test_a_record_is_a_frozen_dataclass_whatever_uses_it_first(
+    first_use: Callable[[Any], bool], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(conversion, "_RECORDS", {})
+
+    @deferred_dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+    class Late(Record, proto="access_types.Revocation"):
+        role: str = ""
+        members: list[str] = field(default_factory=list)
+
+    assert "__init__" not in vars(Late)
+    assert first_use(Late)
+    with pytest.raises(FrozenInstanceError):
+        Late().role = "master"
 
 
 def test_absent_differs_from_empty() -> None:
@@ -62,8 +89,8 @@ def test_enums_are_the_words_that_callers_pass() -> None:
     assert to_proto(task) == message
 
 
-@pytest.mark.parametrize("fields", [{"retry": "sometimes"}, {"command": "ls -l"}, {"timeout_s": "1"}])
-def test_an_invalid_field_is_refused(fields: dict[str, Any]) -> None:
+@pytest.mark.parametrize("values", [{"retry": "sometimes"}, {"command": "ls -l"}, {"timeout_s": "1"}])
+def test_an_invalid_field_is_refused(values: dict[str, Any]) -> None:
     """In particular, a string does not become a list of its characters."""
     with pytest.raises(InvalidRequest, match="invalid CronJobSpec"):
-        encode_record(records.CronJobSpec(**fields))
+        encode_record(records.CronJobSpec(**values))
