@@ -2791,7 +2791,7 @@ class ErrorDetail(Record, proto="cluster.ErrorDetail"):
     retry_after_ms: int = 0
     """With Overloaded: how long to wait before a retry; 0 if the server gives no hint."""
     is_user_limit: bool = False
-    """With QueueFull and QuotaExceeded: the limit is the user's own, and not one that users share."""
+    """With QueueFull, QuotaExceeded and TooBusy: the limit is the user's own, and not one that users share."""
     is_busy: bool = False
     """With Refused: the request may succeed once other work has ended, such as an earlier launch of the job."""
 

@@ -15,14 +15,13 @@ from functools import partial
 
 from coordinator.api.v1.dispatch_pb2 import CreditRequest
 from coordinator.api.v1.task_pb2 import TaskSubmission
+from coordinator.common.model.errors import TooBusy
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.fleet.tasks import model
-from coordinator.fleet.tasks.screening import BATCH_S
-from tests.support.drivers.owner import POOL, Attempt, Fleet
+from coordinator.fleet.tasks.throttle import Throttle, TurnKind
+from tests.support.drivers.owner import POOL, Attempt, Fleet, Worker
 from tests.support.fakes.grants import KEYS
 from tests.support.virtual_time import skipping_waits
-from worker_agent.tasks.dispatcher.entries import QueueEntry
-from worker_agent.tasks.dispatcher.pool import Pool
 from worker_agent.tasks.load.rounds import make_round
 
 STEP_S = 0.01
@@ -64,6 +63,8 @@ class Turn:
     first_token_s: float | None = None
     """After it was sent."""
     is_refused: bool = False
+    is_throttled: bool = False
+    """Whether its router has refused it."""
     task_id: str = ""
 
 
@@ -79,6 +80,13 @@ class Loop:
         self._free_s = max(self._free_s, now_s) + cpu_s
         await asyncio.sleep(self._free_s - now_s)
 
+    async def delay_credit(self, *, delay_s: float, period_s: float) -> None:
+        """Hold up the renewals of credit for a part of every period."""
+        while True:
+            await asyncio.sleep(period_s - delay_s)
+            async with self._rounds[False]:
+                await asyncio.sleep(delay_s)
+
     async def give_credit(self, request: CreditRequest, answer: Callable[[], None]) -> None:
         async with self._rounds[request.is_background]:
             await make_round(partial(self.compute, PING_CPU_S), rest_factor=request.rest_factor)
@@ -91,7 +99,7 @@ class World:
     A task whose arguments are "parent" first waits for three children. With "brief", it does not think.
     """
 
-    def __init__(self, *, workers: int, instances: int, slots: int, work: Work) -> None:
+    def __init__(self, *, workers: int, instances: int, slots: int, routers: int, work: Work) -> None:
         self.fleet = Fleet(workers=workers, request_own_credit=self._on_own_credit_request)
         self.work = work
         self.ended_s: dict[str, float] = {}
@@ -101,10 +109,11 @@ class World:
         self.loops = {f"w{number}": Loop() for number in range(instances)}
         self.started_s: list[float] = []
         self.now_s = 0.0
-        self.screens = False
-        """Whether turns are screened first, as a router does under overload."""
+        self.routers = [Throttle(self.fleet.clock.monotonic) for _ in range(routers)]
+        """Turns use them in rotation. Without any, all turns reach their owner."""
+        self.commit_s = 0.0
+        """How long an accepted turn's router waits for the answer."""
         self._first_tokens: dict[str, asyncio.Event] = {}
-        self._batches: dict[Pool, dict[QueueEntry, asyncio.Future[bool]]] = {}
         self._running: set[Attempt] = set()
         self._numbers = itertools.count()
         for name, loop in self.loops.items():
@@ -158,7 +167,7 @@ class World:
             self.ended_s[attempt.finish()] = self.now_s
 
     async def post(self, user: str = "", *, priority: str = "", arguments: str = "") -> Turn:
-        """Submit a turn as the intake does, and wait for its first token or its refusal. By default its user is new."""
+        """Submit a turn as a router does, and wait for its first token or its refusal. By default its user is new."""
         number = next(self._numbers)
         submission = TaskSubmission(
             name="work",
@@ -169,48 +178,49 @@ class World:
         )
         submission.id = model.new_task_id(submission, KEYS.task_id_key)
         turn = Turn(sent_s=self.now_s, task_id=submission.id)
-        if await self._admit(submission):
-            await self.first_token(submission.id).wait()
-            turn.first_token_s = self.now_s - turn.sent_s
-        else:
+        router = self.routers[number % len(self.routers)] if self.routers else Throttle(self.fleet.clock.monotonic)
+        worker = self.fleet.worker_at(model.task_hash(submission.id))
+        kind = TurnKind(str(self.fleet.workers.index(worker)), submission.name, submission.priority, priority_max=0)
+        permit = router.request_permit(kind, submission.user)
+        if permit is None:
+            entry = worker.owner.acceptance.describe_turn(submission)
+            worker.node.dispatcher.pool(POOL).admission.count_refusal(entry)
+            turn.is_throttled = True
             turn.is_refused = True
+            return turn
+        try:
+            refusal = await self._admit(worker, submission)
+        except asyncio.CancelledError:
+            router.on_unused(permit)
+            raise
+        if refusal:
+            router.on_refused(permit, is_user_limit=refusal.is_user_limit)
+            turn.is_refused = True
+            return turn
+        asyncio.get_running_loop().call_later(self.commit_s, router.on_accepted, permit)
+        await self.first_token(submission.id).wait()
+        turn.first_token_s = self.now_s - turn.sent_s
         return turn
 
-    async def _admit(self, submission: TaskSubmission) -> bool:
-        worker = self.fleet.worker_at(model.task_hash(submission.id))
+    async def _admit(self, worker: Worker, submission: TaskSubmission) -> TooBusy | None:
+        """Store a turn as the intake does, or return its refusal."""
         acceptance = worker.owner.acceptance
         pool = worker.node.dispatcher.pool(POOL)
         entry = acceptance.describe_new_turn(submission)
-        if entry is None:
-            return acceptance.accept(submission)
-        if self.screens and await self._screen(pool, entry):
-            return False
-        ticket = pool.request_admission(entry)
+        ticket = pool.request_admission(entry) if entry else None
         if ticket is None:
-            return acceptance.accept(submission)
+            acceptance.accept(submission)
+            return None
         try:
             if not ticket.is_admitted:
                 decided = asyncio.Event()
                 ticket.on_decided = decided.set
                 await decided.wait()
-            waited_s = self.fleet.clock.monotonic() - ticket.arrived_s
-            return ticket.is_admitted and acceptance.accept(submission, waited_s=waited_s)
+            if ticket.is_admitted:
+                acceptance.accept(submission, waited_s=self.fleet.clock.monotonic() - ticket.arrived_s)
+            return ticket.refusal
         finally:
             pool.end_admission(ticket)
-
-    async def _screen(self, pool: Pool, entry: QueueEntry) -> bool:
-        """Return whether a turn is refused, in a batch with the others of its time."""
-        if pool not in self._batches:
-            self._batches[pool] = {}
-            asyncio.get_running_loop().call_later(BATCH_S, self._screen_batch, pool)
-        self._batches[pool][entry] = asyncio.get_running_loop().create_future()
-        return await asyncio.shield(self._batches[pool][entry])
-
-    def _screen_batch(self, pool: Pool) -> None:
-        batch = self._batches.pop(pool)
-        refusals = pool.admission.screen(list(batch))
-        for entry, is_refused in batch.items():
-            is_refused.set_result(entry in refusals)
 
     async def offer(self, multiple: float, duration_s: float, **options: str) -> list[Turn]:
         """Post turns at a multiple of the capacity, whatever becomes of them."""
@@ -224,9 +234,9 @@ class World:
 
 @asynccontextmanager
 async def running_world(
-    *, workers: int = 1, instances: int = 1, slots: int = 500, work: Work | None = None
+    *, workers: int = 1, instances: int = 1, slots: int = 500, routers: int = 1, work: Work | None = None
 ) -> AsyncIterator[World]:
-    world = World(workers=workers, instances=instances, slots=slots, work=work or Work())
+    world = World(workers=workers, instances=instances, slots=slots, routers=routers, work=work or Work())
     with skipping_waits():
         world.tasks.spawn(world.run())
         try:

@@ -16,13 +16,12 @@ from tests.support.drivers.owner import POOL
 
 
 @pytest.mark.parametrize(
-    ("multiple", "workers", "instances", "screens"),
-    [(2, 1, 1, False), (10, 1, 1, False), (10, 1, 1, True), (5, 3, 1, True), (5, 3, 3, True)],
+    ("multiple", "workers", "instances", "routers"),
+    [(2, 1, 1, 1), (10, 1, 1, 0), (10, 1, 1, 1), (5, 3, 1, 1), (5, 3, 3, 3)],
 )
-async def test_admission_does_not_come_in_waves(multiple: int, workers: int, instances: int, screens: bool) -> None:
+async def test_admission_does_not_come_in_waves(multiple: int, workers: int, instances: int, routers: int) -> None:
     """Every second starts about as many turns as the loops can serve, and those begin promptly."""
-    async with running_world(workers=workers, instances=instances) as world:
-        world.screens = screens
+    async with running_world(workers=workers, instances=instances, routers=routers) as world:
         turns = await world.offer(multiple, 16)
     starts = Counter(map(int, world.started_s))
     shares = [starts[second] / CAPACITY_PER_S / instances for second in range(2, 16)]
@@ -32,11 +31,10 @@ async def test_admission_does_not_come_in_waves(multiple: int, workers: int, ins
     assert first_token_p99_s(turns) <= 1.5
 
 
-@pytest.mark.parametrize("screens", [False, True])
-async def test_refusals_reach_the_autoscaler(screens: bool) -> None:
+@pytest.mark.parametrize("routers", [0, 1])
+async def test_refusals_reach_the_autoscaler(routers: int) -> None:
     """Nothing is queued, and yet the demand is several times what runs."""
-    async with running_world() as world:
-        world.screens = screens
+    async with running_world(routers=routers) as world:
         world.tasks.spawn(world.offer(5, 30))
         for _ in range(15):
             await asyncio.sleep(1)
@@ -70,13 +68,33 @@ async def test_a_burst_is_served_also_soon_after_an_overload() -> None:
 
 
 async def test_refusals_end_with_the_overload() -> None:
-    """Each batch still has several turns, which is no reason to refuse any."""
+    """The router's own refusals do not keep it throttling."""
     async with running_world(instances=4) as world:
-        world.screens = True
         world.tasks.spawn(world.offer(3, 3))
         turns = await world.offer(0.6, 10)
     assert count_refused(turns)
     assert count_refused(each for each in turns if each.sent_s > 6) == 0
+
+
+async def test_a_router_forwards_three_turns_for_two_that_are_accepted() -> None:
+    async with running_world() as world:
+        turns = [each for each in await world.offer(10, 12) if each.sent_s > 4]
+    forwarded = [each for each in turns if not each.is_throttled]
+    assert len(forwarded) / (len(turns) - count_refused(turns)) == pytest.approx(1.5, abs=0.15)
+
+
+async def test_a_router_keeps_up_with_an_owner_that_admits_in_bursts() -> None:
+    """All that wait during a pause are refused, and earn no credit."""
+
+    async def count_served(routers: int) -> int:
+        async with running_world(instances=2, routers=routers) as world:
+            world.commit_s = 0.6
+            for loop in world.loops.values():
+                world.tasks.spawn(loop.delay_credit(delay_s=1, period_s=4))
+            turns = [each for each in await world.offer(5, 16) if each.sent_s > 4]
+        return len(turns) - count_refused(turns)
+
+    assert await count_served(routers=1) >= 0.85 * await count_served(routers=0)
 
 
 async def test_callers_who_wait_for_their_answers_are_not_refused() -> None:
@@ -108,11 +126,10 @@ async def test_a_blocked_instance_does_not_hold_back_the_others() -> None:
     assert sum((each.first_token_s or 0) > 2 for each in turns) <= 10
 
 
-@pytest.mark.parametrize("screens", [False, True])
-async def test_a_user_who_floods_is_refused_alone(screens: bool) -> None:
+@pytest.mark.parametrize("routers", [0, 1])
+async def test_a_user_who_floods_is_refused_alone(routers: int) -> None:
     """The flood is not taken for demand either."""
-    async with running_world() as world:
-        world.screens = screens
+    async with running_world(routers=routers) as world:
         flood, others = await asyncio.gather(world.offer(5, 10, user="eve"), world.offer(0.5, 10))
     assert count_refused(flood) > 400
     assert count_refused(others) == 0
@@ -120,10 +137,28 @@ async def test_a_user_who_floods_is_refused_alone(screens: bool) -> None:
     assert sum(world.fleet.observed["refusal_rate"]) <= 3
 
 
+async def test_a_user_who_floods_a_full_pool_gets_less_than_the_others() -> None:
+    """The others are throttled too, but they do not compete with the flood for the router's credit."""
+    async with running_world() as world:
+        flood, others = await asyncio.gather(world.offer(5, 12, user="eve"), world.offer(3, 12))
+    assert len(flood) - count_refused(flood) <= 0.15 * (len(others) - count_refused(others))
+
+
+async def test_a_user_who_has_filled_the_slots_throttles_nobody_else() -> None:
+    """Through many routers, few of that user's turns look extra to one of them. But the owner knows."""
+    async with running_world(slots=40, work=Work(think_s=30), routers=30) as world:
+        for _ in range(300):
+            world.tasks.spawn(world.post("eve"))
+            await asyncio.sleep(0.03)
+        del world.routers[1:]
+        others = [world.tasks.spawn(world.post()) for _ in range(12)]
+        await asyncio.sleep(0.1)
+        assert not any(each.done() for each in others)
+
+
 async def test_a_user_who_floods_a_model_that_thinks_is_refused_alone() -> None:
     """The flood's replies would otherwise come in waves, during which nobody's turn starts."""
     async with running_world(work=Work(think_s=5, pieces=24)) as world:
-        world.screens = True
         _, others = await asyncio.gather(world.offer(5, 20, user="eve"), world.offer(0.3, 20))
     assert count_refused(others) == 0
 
@@ -237,12 +272,11 @@ async def test_a_burst_of_tasks_that_can_meet_their_deadline_is_accepted() -> No
             await asyncio.sleep(0.005)
 
 
-@pytest.mark.parametrize("screens", [False, True])
+@pytest.mark.parametrize("routers", [0, 1])
 @pytest.mark.parametrize("fault", ["silent", "gone"])
 @pytest.mark.parametrize("user", ["", "flooder"])
-async def test_an_overloaded_pool_keeps_refusing_without_an_instance(user: str, fault: str, screens: bool) -> None:
-    async with running_world() as world:
-        world.screens = screens
+async def test_an_overloaded_pool_keeps_refusing_without_an_instance(user: str, fault: str, routers: int) -> None:
+    async with running_world(routers=routers) as world:
         world.tasks.spawn(world.offer(5, 30, user=user))
         await asyncio.sleep(5)
         dispatcher = world.fleet.worker.node.dispatcher
@@ -269,7 +303,6 @@ async def test_a_model_that_thinks_makes_no_waves(work: Work) -> None:
     """Most of a turn's cost comes after the thinking, when the pacer can no longer hold it back."""
     duration_s = 60
     async with running_world(work=work) as world:
-        world.screens = True
         turns = await world.offer(3, duration_s)
         await asyncio.sleep(work.model_s)
     timely = [each for each in turns if world.ended_s.get(each.task_id, math.inf) <= each.sent_s + work.model_s + 2]
@@ -279,7 +312,6 @@ async def test_a_model_that_thinks_makes_no_waves(work: Work) -> None:
 async def test_a_model_that_thinks_does_not_prolong_an_overload() -> None:
     """After an outage, any rate of starts is a surge."""
     async with running_world(work=Work(think_s=5)) as world:
-        world.screens = True
         world.tasks.spawn(world.offer(0.7, 40))
         await asyncio.sleep(10)
         await world.loops["w0"].compute(15)

@@ -10,7 +10,7 @@ LINK_METHODS = (
     OPEN_METHOD,
     RELAY_METHOD,
     "/coordinator.v1.TaskService/SubmitTasks",
-    "/coordinator.v1.TaskService/ScreenTurns",
+    "/coordinator.v1.TaskService/ReportRefusals",
     "/coordinator.v1.TaskService/FollowTasks",
     "/coordinator.v1.TaskService/SignalTask",
     "/coordinator.v1.TaskService/ReadThread",

@@ -13,9 +13,9 @@ from coordinator.api.conversion import from_proto
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_UNSPECIFIED
 from coordinator.api.v1.connection_pb2 import ConnectionInfo, OAuthGrant
 from coordinator.apps.connections import model
+from coordinator.apps.threads.codes import find_code
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.fleet.tasks.waits import USER
-from worker_agent.common.conversation.codes import find_code
 from worker_agent.common.protocol.requests import Now, Result, Submission, Submit
 from worker_agent.errors import NotConnected, Outage, PermanentError
 from worker_agent.runtime.blocking import BlockingView, blocking

@@ -175,7 +175,7 @@ class ErrorDetail(_message.Message):
     retry_after_ms: _builtins.int
     """With Overloaded: how long to wait before a retry; 0 if the server gives no hint."""
     is_user_limit: _builtins.bool
-    """With QueueFull and QuotaExceeded: the limit is the user's own, and not one that users share."""
+    """With QueueFull, QuotaExceeded and TooBusy: the limit is the user's own, and not one that users share."""
     is_busy: _builtins.bool
     """With Refused: the request may succeed once other work has ended, such as an earlier launch of the job."""
     def __init__(

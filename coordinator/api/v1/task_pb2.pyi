@@ -1644,6 +1644,9 @@ class SubmitTasksResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OUTCOMES_FIELD_NUMBER: _builtins.int
+    ACCEPTS_REFUSAL_REPORTS_FIELD_NUMBER: _builtins.int
+    accepts_refusal_reports: _builtins.bool
+    """With `is_routed`: the router may refuse turns itself after a TooBusy, and report them. From cluster version 3."""
     @_builtins.property
     def outcomes(self) -> _containers.RepeatedCompositeFieldContainer[Global___SubmitOutcome]:
         """In request order."""
@@ -1652,62 +1655,74 @@ class SubmitTasksResponse(_message.Message):
         self,
         *,
         outcomes: _abc.Iterable[Global___SubmitOutcome] | None = ...,
+        accepts_refusal_reports: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcomes", b"outcomes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_refusal_reports", b"accepts_refusal_reports", "outcomes", b"outcomes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SubmitTasksResponse: _TypeAlias = SubmitTasksResponse  # noqa: Y015
 
 @_typing.final
-class ScreenTurnsRequest(_message.Message):
-    """Asks which turns are worth submitting."""
+class ReportRefusalsRequest(_message.Message):
+    """Some turns of one task and class that a router has refused."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    TURNS_FIELD_NUMBER: _builtins.int
+    KEY_HASH_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    USERS_FIELD_NUMBER: _builtins.int
+    key_hash: _builtins.int
+    """The key hash of one of their users, which selects the worker."""
+    name: _builtins.str
+    """The task or pipeline."""
+    priority: _catalog_pb2.TaskPriority.ValueType
+    """As in TaskSubmission."""
     @_builtins.property
-    def turns(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskSubmission]:
-        """Without their arguments."""
+    def credential(self) -> Global___TaskCredential:
+        """That of the first turn. It must be allowed to submit the task."""
+
+    @_builtins.property
+    def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The user of each turn, or "". At most 1,000."""
 
     def __init__(
         self,
         *,
-        turns: _abc.Iterable[Global___TaskSubmission] | None = ...,
+        key_hash: _builtins.int = ...,
+        name: _builtins.str = ...,
+        priority: _catalog_pb2.TaskPriority.ValueType = ...,
+        credential: Global___TaskCredential | None = ...,
+        users: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["turns", b"turns"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "key_hash", b"key_hash", "name", b"name", "priority", b"priority", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ScreenTurnsRequest: _TypeAlias = ScreenTurnsRequest  # noqa: Y015
+Global___ReportRefusalsRequest: _TypeAlias = ReportRefusalsRequest  # noqa: Y015
 
 @_typing.final
-class ScreenTurnsResponse(_message.Message):
-    """The verdicts."""
+class ReportRefusalsResponse(_message.Message):
+    """Empty."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    RETRY_AFTER_S_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def retry_after_s(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
-        """For each turn: 0 if it should be submitted. Otherwise it is refused with TooBusy, and this time to retry."""
-
     def __init__(
         self,
-        *,
-        retry_after_s: _abc.Iterable[_builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["retry_after_s", b"retry_after_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ScreenTurnsResponse: _TypeAlias = ScreenTurnsResponse  # noqa: Y015
+Global___ReportRefusalsResponse: _TypeAlias = ReportRefusalsResponse  # noqa: Y015
 
 @_typing.final
 class GetTaskRequest(_message.Message):

@@ -47,10 +47,10 @@ class TaskServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.SubmitTasksRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.SubmitTasksResponse.FromString,
                 _registered_method=True)
-        self.ScreenTurns = channel.unary_unary(
-                '/coordinator.v1.TaskService/ScreenTurns',
-                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ScreenTurnsRequest.SerializeToString,
-                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ScreenTurnsResponse.FromString,
+        self.ReportRefusals = channel.unary_unary(
+                '/coordinator.v1.TaskService/ReportRefusals',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReportRefusalsRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReportRefusalsResponse.FromString,
                 _registered_method=True)
         self.GetTask = channel.unary_unary(
                 '/coordinator.v1.TaskService/GetTask',
@@ -202,8 +202,8 @@ class TaskServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ScreenTurns(self, request, context):
-        """Refuses those of some interactive turns that this worker would refuse anyway, at less cost. It stores nothing.
+    def ReportRefusals(self, request, context):
+        """Counts the interactive turns that a router has refused in this worker's place as demand. It stores nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -401,10 +401,10 @@ def add_TaskServiceServicer_to_server(servicer, server):
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.SubmitTasksRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.SubmitTasksResponse.SerializeToString,
             ),
-            'ScreenTurns': grpc.unary_unary_rpc_method_handler(
-                    servicer.ScreenTurns,
-                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ScreenTurnsRequest.FromString,
-                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ScreenTurnsResponse.SerializeToString,
+            'ReportRefusals': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportRefusals,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReportRefusalsRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ReportRefusalsResponse.SerializeToString,
             ),
             'GetTask': grpc.unary_unary_rpc_method_handler(
                     servicer.GetTask,
@@ -583,7 +583,7 @@ class TaskService:
             _registered_method=True)
 
     @staticmethod
-    def ScreenTurns(request,
+    def ReportRefusals(request,
             target,
             options=(),
             channel_credentials=None,
@@ -596,9 +596,9 @@ class TaskService:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/coordinator.v1.TaskService/ScreenTurns',
-            coordinator_dot_api_dot_v1_dot_task__pb2.ScreenTurnsRequest.SerializeToString,
-            coordinator_dot_api_dot_v1_dot_task__pb2.ScreenTurnsResponse.FromString,
+            '/coordinator.v1.TaskService/ReportRefusals',
+            coordinator_dot_api_dot_v1_dot_task__pb2.ReportRefusalsRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.ReportRefusalsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -43,8 +43,8 @@ class TaskServiceStub:
     def __new__(cls, channel: _aio.Channel) -> TaskServiceAsyncStub: ...
     SubmitTasks: _grpc.UnaryUnaryMultiCallable[_task_pb2.SubmitTasksRequest, _task_pb2.SubmitTasksResponse]
     """Submits independent tasks, in order. An accepted task is durable."""
-    ScreenTurns: _grpc.UnaryUnaryMultiCallable[_task_pb2.ScreenTurnsRequest, _task_pb2.ScreenTurnsResponse]
-    """Refuses those of some interactive turns that this worker would refuse anyway, at less cost. It stores nothing."""
+    ReportRefusals: _grpc.UnaryUnaryMultiCallable[_task_pb2.ReportRefusalsRequest, _task_pb2.ReportRefusalsResponse]
+    """Counts the interactive turns that a router has refused in this worker's place as demand. It stores nothing."""
     GetTask: _grpc.UnaryUnaryMultiCallable[_task_pb2.GetTaskRequest, _task_pb2.GetTaskResponse]
     """Returns a task with its attempts, and why it is waiting."""
     ReadJournal: _grpc.UnaryUnaryMultiCallable[_task_pb2.ReadJournalRequest, _task_pb2.ReadJournalResponse]
@@ -117,8 +117,8 @@ class TaskServiceAsyncStub(TaskServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     SubmitTasks: _aio.UnaryUnaryMultiCallable[_task_pb2.SubmitTasksRequest, _task_pb2.SubmitTasksResponse]  # type: ignore[assignment]
     """Submits independent tasks, in order. An accepted task is durable."""
-    ScreenTurns: _aio.UnaryUnaryMultiCallable[_task_pb2.ScreenTurnsRequest, _task_pb2.ScreenTurnsResponse]  # type: ignore[assignment]
-    """Refuses those of some interactive turns that this worker would refuse anyway, at less cost. It stores nothing."""
+    ReportRefusals: _aio.UnaryUnaryMultiCallable[_task_pb2.ReportRefusalsRequest, _task_pb2.ReportRefusalsResponse]  # type: ignore[assignment]
+    """Counts the interactive turns that a router has refused in this worker's place as demand. It stores nothing."""
     GetTask: _aio.UnaryUnaryMultiCallable[_task_pb2.GetTaskRequest, _task_pb2.GetTaskResponse]  # type: ignore[assignment]
     """Returns a task with its attempts, and why it is waiting."""
     ReadJournal: _aio.UnaryUnaryMultiCallable[_task_pb2.ReadJournalRequest, _task_pb2.ReadJournalResponse]  # type: ignore[assignment]
@@ -196,12 +196,12 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         """Submits independent tasks, in order. An accepted task is durable."""
 
     @_abc_1.abstractmethod
-    def ScreenTurns(
+    def ReportRefusals(
         self,
-        request: _task_pb2.ScreenTurnsRequest,
+        request: _task_pb2.ReportRefusalsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_task_pb2.ScreenTurnsResponse, _abc.Awaitable[_task_pb2.ScreenTurnsResponse]]:
-        """Refuses those of some interactive turns that this worker would refuse anyway, at less cost. It stores nothing."""
+    ) -> _typing.Union[_task_pb2.ReportRefusalsResponse, _abc.Awaitable[_task_pb2.ReportRefusalsResponse]]:
+        """Counts the interactive turns that a router has refused in this worker's place as demand. It stores nothing."""
 
     @_abc_1.abstractmethod
     def GetTask(

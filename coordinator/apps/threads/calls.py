@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import AsyncGenerator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from copy import copy
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -24,6 +24,7 @@ from coordinator.api.v1.thread_pb2 import (
     ThreadRewind,
 )
 from coordinator.apps.threads import model
+from coordinator.apps.threads.controls import may_stop_or_answer
 from coordinator.apps.threads.regeneration import add_earlier_arguments, repeatable_names
 from coordinator.apps.threads.search import new_search
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused, TaskFinished, TaskNotFound
@@ -115,6 +116,19 @@ class ThreadCalls:
         """Delete a thread, if it exists, and cancel its turns."""
         await self._call("DeleteThread", task_pb2.DeleteThreadRequest(thread=model.check_thread_id(thread)))
 
+    @asynccontextmanager
+    async def permit_turn(self, task: str, thread: str, *, text: str, message_id: str) -> AsyncIterator[ThreadCalls]:
+        """Like `TaskRouter.permit_turn`, for a message that is about to be posted. Raises TooBusy."""
+        try:
+            turn = task_pb2.TaskSubmission(name=task, user=self.user, thread=thread, idempotency_key=message_id)
+        except ValueError:
+            raise InvalidRequest("the task's name, the thread's id and the message's id must be valid UTF-8") from None
+        async with self._router_for(text).permit_turn(turn) as router:
+            yield ThreadCalls(router, self.user, takes_plain_json=self._takes_plain_json)
+
+    def _router_for(self, text: str) -> TaskRouter:
+        return self.router.unthrottled() if may_stop_or_answer(text) else self.router
+
     async def post(
         self,
         task: str,
@@ -195,9 +209,10 @@ class ThreadCalls:
         submission.message.argument_names.extend(names)
         submission.MergeFrom(options or task_pb2.TaskSubmission())
         submission.is_interactive = True
+        router = self._router_for(message.text)
         if self._retries_when_busy:
-            return await self.router.submit_with_retries(submission)
-        return await self.router.submit(submission)
+            return await router.submit_with_retries(submission)
+        return await router.submit(submission)
 
     async def _read_arguments(self, turn: str) -> str:
         """Return a turn's JSON arguments, or "" if they have expired."""

@@ -13,6 +13,7 @@ from collections.abc import Collection, Sequence
 from typing import Literal, TypeAlias
 
 from coordinator.api.v1.thread_pb2 import Thread, ThreadEvent
+from coordinator.apps.threads.codes import find_code
 
 ControlKind: TypeAlias = Literal["stop", "bare_answer"]
 
@@ -39,6 +40,11 @@ def is_bare_answer(text: str) -> bool:
 def is_stop(text: str) -> bool:
     """Return whether a message is only "stop" or "/stop"."""
     return len(text) <= _CHARS_MAX and bool(_STOP.fullmatch(text))
+
+
+def may_stop_or_answer(text: str) -> bool:
+    """Return whether a message is a stop, a yes, a no or a code. Only the thread's owner knows what it does."""
+    return is_stop(text) or is_bare_answer(text) or bool(find_code(text))
 
 
 def awaits_yes_or_no(approval: ThreadEvent) -> bool:

@@ -318,7 +318,18 @@ class Overloaded(DefiniteError):
 
 
 class TooBusy(Overloaded):
-    """A turn was refused, because it could not have started soon enough. The message is meant for the end user."""
+    """A turn was refused, because it could not have started soon enough. The message is meant for the end user.
+
+    This call has changed nothing. But if `DEFINITE` is false, an earlier one with its key may have been accepted.
+    """
+
+    def __init__(
+        self, message: str, retry_after_s: float = 0.0, *, is_user_limit: bool = False, is_definite: bool = True
+    ) -> None:
+        super().__init__(message, retry_after_s)
+        self.is_user_limit = is_user_limit
+        """Whether it had to wait because of its user's other turns. If so, other users may still be served."""
+        self.DEFINITE = is_definite
 
 
 class Unreachable(DefiniteError):

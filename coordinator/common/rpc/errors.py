@@ -123,7 +123,7 @@ def error_of_detail(detail: cluster_pb2.ErrorDetail, status: str = "") -> Coordi
     if detail.code == "Overloaded":
         return errors.Overloaded(detail.message, detail.retry_after_ms / 1_000)
     if detail.code == "TooBusy":
-        return errors.TooBusy(detail.message, detail.retry_after_ms / 1_000)
+        return errors.TooBusy(detail.message, detail.retry_after_ms / 1_000, is_user_limit=detail.is_user_limit)
     if detail.code == "QuotaExceeded":
         return errors.QuotaExceeded(detail.message, detail.retry_after_ms / 1_000, is_user_limit=detail.is_user_limit)
     if detail.code == "QueueFull":

@@ -28,6 +28,10 @@ BUSY_MESSAGE = "The service is busy right now. Please try again in a few seconds
 RETRY_AFTER_S_MIN = 1.0
 RETRY_AFTER_S_MAX = 3.0
 """The upper bound of the random delay after which a TooBusy error tells the caller to retry."""
+EARLY_RETRY_HOLD_S = 5.0
+"""How long the next refusal is delayed for a user who retries too soon, so that retries cannot keep a worker busy."""
+THROTTLING_VERSION = 3
+"""The cluster version from which routers may refuse turns themselves, and report them to the owners."""
 DEFAULT_SLOTS = 10
 """Concurrent tasks per instance and pool."""
 DEFAULT_STAGE_BUFFER = 100

@@ -13,7 +13,7 @@ _CALLERS = SUBMITTERS | _WORKERS
 
 ROLES = {
     _TASKS + "SubmitTasks": _CALLERS,
-    _TASKS + "ScreenTurns": _CALLERS,
+    _TASKS + "ReportRefusals": _CALLERS,
     _TASKS + "GetTask": _CALLERS,
     _TASKS + "ReadJournal": _CALLERS,
     _TASKS + "WaitTasks": _CALLERS,

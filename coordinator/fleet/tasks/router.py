@@ -7,24 +7,25 @@ order; whatever arrives meanwhile forms the next batch. The owner defers a submi
 validate. The router then resends it, and that user's later submissions, in a separate queue, so others do not wait.
 
 An interactive turn may wait for admission at its owner. Only the later messages of its thread share its queue.
+While an owner refuses turns, the router refuses most of them itself (turn_gate.py).
 """
 
 from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 from google.protobuf.message import Message
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
-from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0, TASK_PRIORITY_UNSPECIFIED
 from coordinator.api.v1.task_pb2 import SubmitOutcome, TaskCredential, TaskInfo, TaskSubmission, TaskSubscription
 from coordinator.common.model import check_key, errors, key_hash
 from coordinator.common.model.errors import CoordinatorError
@@ -43,7 +44,8 @@ from coordinator.features.blobs.reference import split_reference
 from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.fleet.tasks import catalog_cache, history, model
 from coordinator.fleet.tasks.following import UNREAD_BYTES_MAX, FollowStream, Subscription
-from coordinator.fleet.tasks.screening import Hold, Screening
+from coordinator.fleet.tasks.throttle import TurnKind
+from coordinator.fleet.tasks.turn_gate import Hold, Passage, TurnGate
 
 Submitted = SubmitOutcome | CoordinatorError
 
@@ -67,7 +69,7 @@ METERED_UPDATE_BYTES_MIN = 4 << 10
 METERED_UNREAD_BYTES_MAX = 128 << 10
 """What a metered subscription buffers. It is far less than a page, so the next page is read once the last is taken."""
 RECONNECT_S = 0.2
-SCREENING_TIMEOUT_S = 2.0
+REPORT_TIMEOUT_S = 2.0
 JOURNAL_POLL_S = 0.5
 GATHER_TIMEOUT_S = 3.0
 """How long a request for stats, task statuses or a list that may be partial waits for a shard to answer."""
@@ -133,9 +135,13 @@ class TaskRouter:
         self._streams: dict[str, FollowStream] = {}
         self._credential: CredentialSource | None = None
         self._hold: Hold = asyncio.sleep
+        self._priority_max: model.Priority = TASK_PRIORITY_UNSPECIFIED
+        self._is_throttled = True
+        self._passage: Passage | None = None
+        """In a view from `permit_turn`, the passage that the next turn uses."""
         self._pending: set[asyncio.Future[Any]] = set()
         self._background = BackgroundTasks()
-        self._screening = Screening(self._screen_turns, self._background)
+        self._gate = TurnGate(self._report_refusals, self._background)
 
     async def close(self) -> None:
         """Fail the calls in progress."""
@@ -146,16 +152,28 @@ class TaskRouter:
         self._submissions.clear()
 
     def on_behalf_of(
-        self, credential: CredentialSource, hold: Hold = asyncio.sleep, meter: Meter | None = None
-    ) -> TaskRouter:
+        self,
+        credential: CredentialSource,
+        hold: Hold = asyncio.sleep,
+        meter: Meter | None = None,
+        priority_max: model.Priority = TASK_PRIORITY_UNSPECIFIED,
+    ) -> Self:
         """Return a view of this router that authorizes its calls with `credential`. The two share their batches.
 
         `credential` is called for each request, because a grant is renewed.
         `hold` delays the refusal of an early retry.
         `meter` sees the calls about tasks, threads and blobs, and the updates of subscriptions.
+        `priority_max` is the credential's limit, so that the refusals of its turns throttle no more urgent ones.
         """
+        return self._view(_credential=credential, _hold=hold, meter=meter, _priority_max=priority_max)
+
+    def unthrottled(self) -> Self:
+        """Return a view whose turns always reach their owner, because they may be repeats or answers."""
+        return self._view(_is_throttled=False)
+
+    def _view(self, **changes: object) -> Self:
         view = object.__new__(type(self))  # `copy` is slow, and the gateway needs a view for each request.
-        view.__dict__ = {**self.__dict__, "_credential": credential, "_hold": hold, "meter": meter}
+        view.__dict__ = self.__dict__ | changes
         return view
 
     def blobs(self, user: str) -> RemoteBlobs:
@@ -177,6 +195,8 @@ class TaskRouter:
             outcome = await self._submit_turn(submission, table)
         else:
             outcome = await self._enqueue(submission, table, _current_trace_context())
+            if isinstance(outcome, SubmitOutcome):
+                self._gate.remember_key(submission)
         if isinstance(outcome, CoordinatorError):
             try:
                 raise outcome
@@ -184,15 +204,65 @@ class TaskRouter:
                 del outcome  # The traceback has this frame. Under overload, collecting those cycles stalls the loop.
         return outcome
 
+    @asynccontextmanager
+    async def permit_turn(self, turn: TaskSubmission) -> AsyncIterator[Self]:
+        """Throttle a turn before the work of preparing it, and yield a view that submits it without a second check.
+
+        `turn` needs only its name, user, class, thread and idempotency key. If it has neither a user nor a key, it is
+        given its nonce, which selects its owner.
+
+        Raises:
+            TooBusy: The turn is refused.
+        """
+        passage = await self._open_passage(turn, await self.calls.map.table(self._timeout_s))
+        try:
+            yield self._view(_passage=passage)
+        finally:
+            self._gate.close(passage)
+
+    async def _open_passage(self, turn: TaskSubmission, table: ShardTable) -> Passage:
+        if turn.user:
+            check_key(turn.user, "user")
+        else:
+            model.add_nonce(turn)
+        owner = table.locate(model.tenant_of(turn)).address if len(table) else ""
+        kind = TurnKind(owner, turn.name, turn.priority, self._priority_max)
+        priority = turn.priority or model.declared_priority(self.catalog.current, turn.name)
+        is_critical = priority == TASK_PRIORITY_P0 and self._priority_max <= TASK_PRIORITY_P0
+        passage = self._gate.open(turn, kind, is_exempt=is_critical or not self._is_throttled)
+        if passage.is_open:
+            return passage
+        refusal = self._gate.refuse(turn, kind, self._credential() if self._credential else None)
+        await self._gate.hold_if_early(passage, self._hold, self._timeout_s)
+        try:
+            raise refusal
+        finally:
+            del refusal  # As in `submit`.
+
     async def _submit_turn(self, turn: TaskSubmission, table: ShardTable) -> Submitted:
         loop = asyncio.get_running_loop()
         until_s = loop.time() + self._timeout_s
-        is_early_retry = self._screening.is_early_retry(turn)
-        outcome = await self._enqueue(turn, table, _current_trace_context())
+        passage = self._passage
+        if passage is None or not passage.is_open:
+            turn = turn if turn.user else copy(turn)  # The caller's submission must not keep the nonce.
+            passage = await self._open_passage(turn, table)
+        outcome: Submitted = errors.OutcomeUnknown("the caller has left")
+        try:
+            outcome = await self._enqueue(turn, table, _current_trace_context())
+        finally:
+            self._gate.close(passage, outcome)
         if isinstance(outcome, errors.TooBusy):
-            left_s = until_s - loop.time()
-            await self._screening.on_refused(turn, is_early_retry=is_early_retry, left_s=left_s, hold=self._hold)
+            await self._gate.hold_if_early(passage, self._hold, until_s - loop.time())
         return outcome
+
+    async def _report_refusals(self, request: task_pb2.ReportRefusalsRequest) -> None:
+        with suppress(CoordinatorError):  # If the overload lasts, the next report says so.
+            await self.calls.call_primary(
+                request.key_hash,
+                lambda link, attempt_s: link.tasks.ReportRefusals(request, timeout=attempt_s),
+                REPORT_TIMEOUT_S,
+                request=request,
+            )
 
     async def submit_with_retries(self, submission: TaskSubmission) -> SubmitOutcome:
         """Like `submit`, but try again after TooBusy, for as long as the timeout allows."""
@@ -265,41 +335,8 @@ class TaskRouter:
     def _append(self, queue_key: QueueKey, item: _Unsent) -> None:
         if queue_key not in self._submissions:
             self._submissions[queue_key] = []
-            if item.submission.is_interactive and self._needs_screening(item.submission):
-                sending = self._screen_and_send(queue_key, first=item)
-            else:
-                sending = self._send_submissions(queue_key)
-            self._queue_tasks[queue_key] = self._background.spawn(sending)
+            self._queue_tasks[queue_key] = self._background.spawn(self._send_submissions(queue_key))
         self._submissions[queue_key].append(item)
-
-    def _needs_screening(self, turn: TaskSubmission) -> bool:
-        if not self._screening.applies_to(turn):
-            return False
-        priority = turn.priority or model.declared_priority(self.catalog.current, turn.name)
-        return priority != TASK_PRIORITY_P0
-
-    async def _screen_and_send(self, queue_key: QueueKey, first: _Unsent) -> None:
-        with suppress(CoordinatorError):
-            table = await self.calls.map.table(self._timeout_s)
-            refusal = await self._screening.screen(first.submission, table.locate(first.sender.tenant).address)
-            if refusal:
-                self._answer(self._submissions[queue_key].pop(0), refusal)
-        await self._send_submissions(queue_key)
-
-    async def _screen_turns(self, turns: list[TaskSubmission]) -> list[errors.TooBusy | None]:
-        request = task_pb2.ScreenTurnsRequest(turns=turns)
-        for turn in request.turns:
-            turn.ClearField("arguments")
-        try:
-            response = await self.calls.call_primary(
-                key_hash(model.tenant_of(turns[0])),
-                lambda link, attempt_s: link.tasks.ScreenTurns(request, timeout=attempt_s),
-                SCREENING_TIMEOUT_S,
-                request=request,
-            )
-        except CoordinatorError:
-            return [None] * len(turns)
-        return [errors.TooBusy(model.BUSY_MESSAGE, each) if each else None for each in response.retry_after_s]
 
     async def _send_submissions(self, queue_key: QueueKey) -> None:
         while queued := self._submissions[queue_key]:
@@ -384,6 +421,7 @@ class TaskRouter:
             if not (request.instance_id and any(each.may_be_applied for each in batch)):
                 raise
             response = await self.calls.call_primary(place, attempt, timeout_s + IN_DOUBT_S, request=request)
+        self._gate.may_throttle = response.accepts_refusal_reports
         return [error_of_detail(each.error) if each.HasField("error") else each for each in response.outcomes]
 
     # One task

@@ -29,6 +29,7 @@ from coordinator.api import records
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.api.v1.task_pb2 import TaskOutput
 from coordinator.api.v1.thread_pb2 import Attachment, Thread, ThreadEvent, ToolCall
+from coordinator.apps.threads.codes import find_code
 from coordinator.apps.threads.controls import find_control
 from coordinator.apps.threads.model import MESSAGE_BYTES_MAX
 from coordinator.apps.threads.search import QUERY_CHARS_MAX, TextSearch, words_of
@@ -49,7 +50,6 @@ from worker_agent.channels.mailbox import Mail
 from worker_agent.channels.outbound import _text_parts
 from worker_agent.channels.tariff import count_segments
 from worker_agent.channels.telegram.updates import parse_update
-from worker_agent.common.conversation.codes import find_code
 from worker_agent.common.conversation.quoting import data_line, typed_text
 from worker_agent.common.protocol import webhooks
 from worker_agent.errors import UserFacingError
@@ -68,6 +68,7 @@ from worker_agent.tasks.gateway.chat.questions import find_reaction
 from worker_agent.tasks.gateway.chat.request import make_turn, parse_request
 from worker_agent.tasks.gateway.chat.text import ReplyText
 from worker_agent.tasks.gateway.front_ends import ag_ui, ai_sdk, pages
+from worker_agent.tasks.gateway.preview import preview_conversation
 from worker_agent.tasks.gateway.threads import BODY_BYTES_MAX
 from worker_agent.webhooks import WebhookRequest
 
@@ -195,6 +196,11 @@ def chat_completion(count: int) -> None:
     make_turn(parse_request(json.dumps({"model": "a", "messages": messages(count)}).encode()), TaskDefinition())
 
 
+def preview(count: int) -> None:
+    last = {"role": "user", "content": [{"type": "text", "text": "a"}] * count}
+    assert preview_conversation(json.dumps({"messages": [*messages(count), last]}).encode())
+
+
 def ag_ui_run(count: int) -> None:
     body = RunAgentInput.model_validate({"threadId": "a", "runId": "a", "messages": messages(count)})
     ag_ui.read_copy(body, Thread())
@@ -299,6 +305,7 @@ LINEAR: dict[str, list[Place]] = {
     "an answer in Chat Completions": texts(chat_answer, " ", bytes_max=BODY_BYTES_MAX // 2)
     + texts(chat_answer, " ", start="yes", bytes_max=BODY_BYTES_MAX // 2),
     "a result against the streamed text": texts(streamed_result, " ", "a"),
+    "the preview of a request": conversation(preview, 1_600),
     "a request of AG-UI": conversation(ag_ui_run, 800),
     "the texts of an AI SDK reply": conversation(
         lambda n: continued_reply([{"type": "text", "text": "a" * 700}] * n), 4_000

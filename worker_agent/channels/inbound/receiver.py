@@ -6,6 +6,7 @@ import hmac
 from contextlib import suppress
 from dataclasses import replace
 
+from coordinator.apps.threads.codes import find_code
 from coordinator.apps.threads.controls import (
     ANSWER_NEEDS_BUTTON,
     NOTHING_TO_STOP,
@@ -37,7 +38,6 @@ from worker_agent.channels.model import Answer, Command, Incoming
 from worker_agent.channels.outbound import send_once
 from worker_agent.channels.provider import Provider
 from worker_agent.common.answers import find_misfit
-from worker_agent.common.conversation.codes import find_code
 from worker_agent.common.protocol.requests import SendSignal, Signal
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.context import Context, current_context

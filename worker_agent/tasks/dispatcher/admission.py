@@ -3,13 +3,13 @@
 Until then the turn waits in memory (waiting_turns.py), and if that takes too long, it is refused. An admitted turn has
 a start set aside for it, and goes first in its class, so it does not wait for the pacer a second time.
 
-Invariant: a turn is refused only if it has waited in vain, or others just have and its queue is still full.
+Invariant: a turn is refused here only if it has waited in vain.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 
 from cachetools import TTLCache
 from msgspec import Struct
@@ -113,31 +113,12 @@ class AdmissionControl:
             self.waiting_count += 1
         return ticket
 
-    def screen(self, entries: list[QueueEntry]) -> dict[QueueEntry, TooBusy]:
-        """Return a TooBusy error for each of the new turns that would probably be refused after waiting.
-
-        The other turns are assumed to be passed to `enter` soon, so each takes up room for the rest of the batch.
-        """
-        now_s = self._clock.monotonic()
-        refusals = {}
-        expected = Counter[WaitingTurns]()
-        expected_users = set()
-        spare_starts: dict[WaitingTurns, float] = {}
-        for entry in entries:
-            is_extra = entry.user in expected_users or self._has_waiting_turn(entry)
-            queue = self._queue_of(entry, is_extra=is_extra)
-            if queue not in spare_starts:
-                spare_starts[queue] = max(0, self._count_starts(entry, queue) - self._count_ahead(entry))
-            if expected[queue] < spare_starts[queue] + queue.count_room(now_s):
-                expected[queue] += 1
-                if entry.user:
-                    expected_users.add(entry.user)
-                continue
-            refusals[entry] = self._record_refusal(entry, is_extra=is_extra)
-            # A large batch alone is no overload. Screening would otherwise keep itself going.
-            if queue.tickets or not spare_starts[queue]:
-                queue.note_overload(now_s)
-        return refusals
+    def count_refusal(self, entry: QueueEntry) -> None:
+        """Count a turn as demand that was refused, here or by its router."""
+        if entry.user not in self._refused_users:
+            self._meter.on_refused(entry)
+            if entry.user:  # Callers without a user cannot be told apart.
+                self._refused_users[entry.user] = True
 
     def refuse(self, ticket: Ticket) -> None:
         """Refuse a waiting turn."""
@@ -278,9 +259,7 @@ class AdmissionControl:
         self._pacer.on_overload()
         if not is_extra:  # One user's flood is no reason to hurry the moves of shards.
             self._refused_s = self._clock.monotonic()
-        if entry.user not in self._refused_users:
-            self._meter.on_refused(entry)
-            if entry.user:  # Callers without a user cannot be told apart.
-                self._refused_users[entry.user] = True
+        self.count_refusal(entry)
         # The jitter is added here, so that clients which only obey Retry-After do not return together either.
-        return TooBusy(BUSY_MESSAGE, retry_after_s=self._rng.uniform(RETRY_AFTER_S_MIN, RETRY_AFTER_S_MAX))
+        retry_after_s = self._rng.uniform(RETRY_AFTER_S_MIN, RETRY_AFTER_S_MAX)
+        return TooBusy(BUSY_MESSAGE, retry_after_s, is_user_limit=is_extra or self._limits.is_additional(entry))

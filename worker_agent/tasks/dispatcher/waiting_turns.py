@@ -41,8 +41,6 @@ BEHIND_S_MAX = 1.0
 It is overloaded at once if it falls behind with over BURST_TURNS more turns than it admits in OVERLOAD_WAIT_S.
 """
 SHORT_WAIT_S = 0.25
-SCREENED_TURNS_MIN = 2
-"""How many turns screening lets into an overloaded queue, beyond the number that it admits in SHORT_WAIT_S."""
 
 
 @dataclass(eq=False, kw_only=True, slots=True)
@@ -143,12 +141,6 @@ class WaitingTurns:
     def has_user(self, user: str) -> bool:
         """Return whether a user has a turn here."""
         return user in self._by_user
-
-    def count_room(self, now_s: float) -> float:
-        """Return how many more turns could join and probably be admitted in time. It is infinite without overload."""
-        if not self.is_overloaded(now_s):
-            return math.inf
-        return SCREENED_TURNS_MIN + self._admissions.per_s(now_s) * SHORT_WAIT_S - len(self.tickets)
 
     def is_overloaded(self, at_s: float) -> bool:
         """Return whether an overload was noted less than OVERLOAD_S before `at_s`, or at any time after it."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import aclosing, contextmanager, nullcontext, suppress
 from datetime import datetime
 from functools import partial
 from typing import Any
@@ -37,7 +37,7 @@ from coordinator.common.tls import audit
 from coordinator.features.auth.tokens.model import Token, check_may_sign
 from coordinator.features.auth.tokens.user_tokens import mint_user_token
 from coordinator.features.auth.tokens.verifier import TokenVerifier
-from coordinator.features.blobs.reference import parse_reference
+from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference
 from coordinator.fleet.tasks.edge.model import PROXY_KEY_PREFIX
 from coordinator.fleet.tasks.history import LogLine, Step
 from coordinator.fleet.tasks.model import KEPT_KEYS_VERSION, parse_on_busy, parse_priority
@@ -47,7 +47,7 @@ from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.openapi import openapi_document
 from worker_agent.tasks.gateway.responses import describe_error, encode_event, encode_output, json_response
 from worker_agent.tasks.gateway.usage import Shares, Usage, UserUsage, usage_of
-from worker_agent.tasks.gateway.watched import remaining_s
+from worker_agent.tasks.gateway.watched import find_repeat, remaining_s
 
 KEEPALIVE_S = 2.0
 """Interval at which a stream sends a comment, and checks its token again. It is half of `SILENCE_S_MAX`."""
@@ -163,8 +163,11 @@ class TaskRoutes:
             submission = _parse_submission(request, query)
             submission.has_proxy_key = self.has_proxy_key(request)
             submission.is_interactive = is_streamed or query.wait_s > 0
-            submission.arguments = await blobs.read_arguments(request, router.blobs(query.user))
-            outcome = await router.submit(submission)
+            # A small body is read first. A response before its end would cost the caller its connection.
+            is_refused_early = submission.is_interactive and _may_need_upload(request)
+            async with router.permit_turn(submission) if is_refused_early else nullcontext(router) as permitted:
+                submission.arguments = await blobs.read_arguments(request, router.blobs(query.user))
+                outcome = await permitted.submit(submission)
         usage_of(request).return_room()
         accepted = schema.Accepted(outcome.id, outcome.is_duplicate)
         if is_streamed:
@@ -244,8 +247,13 @@ class TaskRoutes:
             admit_caller(request, token.name)
             Usage(request, self._shares, request.query.get("user", ""))
         credential = task_pb2.TaskCredential(token=bearer_secret(request))
-        hold = partial(hold_refusal, request)
-        return token, self._unrestricted_router.on_behalf_of(lambda: credential, hold=hold, meter=meter)
+        router = self._unrestricted_router.on_behalf_of(
+            lambda: credential,
+            hold=partial(_hold_early_retry, request),
+            meter=meter,
+            priority_max=parse_priority(token.scope.priority_max),
+        )
+        return token, router.unthrottled() if find_repeat(request) else router
 
     async def check_token(self, request: web.Request, method: str) -> Token:
         """Return a request's token if it allows `method`. An open stream repeats this, which is not a new request."""
@@ -340,6 +348,17 @@ class TaskRoutes:
             with suppress(ConnectionError):
                 await _send_large_result(request, response, router, large)
         return response
+
+
+def _may_need_upload(request: web.Request) -> bool:
+    if request.content.is_eof():
+        return request.content.total_bytes > PAYLOAD_INLINE_BYTES_MAX
+    return request.content_length is None or request.content_length > PAYLOAD_INLINE_BYTES_MAX
+
+
+async def _hold_early_retry(request: web.Request, hold_s: float) -> None:
+    usage_of(request).return_room()  # The user's next request may be a Stop.
+    await hold_refusal(request, hold_s)
 
 
 async def _send_large_result(

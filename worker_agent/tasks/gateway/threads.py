@@ -6,7 +6,7 @@ import asyncio
 import base64
 import json
 from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 from typing import Any
 from urllib.parse import quote
 
@@ -27,6 +27,7 @@ from coordinator.fleet.tasks.waits import SIGNAL_BYTES_MAX, parse_value
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.blobs import read_limited
 from worker_agent.tasks.gateway.bodies import first_error
+from worker_agent.tasks.gateway.preview import preview_post
 from worker_agent.tasks.gateway.responses import json_response
 from worker_agent.tasks.gateway.routes import (
     TaskRoutes,
@@ -130,7 +131,9 @@ class ThreadRoutes:
         options = TaskSubmission(trace_context=trace_context(request))
         thread = request.match_info["id"]
         with submitting(request, token, calls.user, body.task):
-            outcome = await calls.regenerate(body.task, thread, rewind, arguments=body.arguments, options=options)
+            key = f"regenerate/{body.position}"  # Repeating the request returns the same turn.
+            async with calls.permit_turn(body.task, thread, text="", message_id=key) as calls:
+                outcome = await calls.regenerate(body.task, thread, rewind, arguments=body.arguments, options=options)
         return json_response(schema.Posted(outcome.id, outcome.thread_position, outcome.is_duplicate), 202)
 
     async def _delete(self, request: web.Request) -> web.Response:
@@ -140,24 +143,33 @@ class ThreadRoutes:
 
     async def _post(self, request: web.Request) -> web.Response:
         calls, _, token = await self.authorize(request, "SubmitTasks", schema.UserQuery)
-        body = await read_json(request, schema.PostedMessage)
-        files = [await parse_file(each.url or each.data, each.media_type, each.filename) for each in body.attachments]
-        options = TaskSubmission(on_busy=parse_on_busy(body.on_busy or ""), trace_context=trace_context(request))
         thread = request.match_info["id"]
-        message_id = body.id or request.headers.get("Idempotency-Key", "")
-        options.has_proxy_key = not body.id and self._tasks.has_proxy_key(request)
-        rewind = model.new_rewind(body.replaces, body.seen) if body.replaces else None
-        with submitting(request, token, calls.user, body.task):
-            outcome = await calls.post(
-                body.task,
-                thread,
-                body.text,
-                files,
-                message_id=message_id,
-                arguments=body.arguments,
-                options=options,
-                rewind=rewind,
-            )
+        header_key = request.headers.get("Idempotency-Key", "")
+        data = await read_limited(request, BODY_BYTES_MAX)
+        preview = await off_loop_if_large(preview_post, data)
+        async with AsyncExitStack() as stack:
+            if preview and token.scope.lists(preview.task):
+                permit = calls.permit_turn(
+                    preview.task, thread, text=preview.text, message_id=preview.message_id or header_key
+                )
+                calls = await stack.enter_async_context(permit)
+            body = await parse_json(data, schema.PostedMessage)
+            del data, preview
+            files = [await _parse_posted_file(each) for each in body.attachments]
+            options = TaskSubmission(on_busy=parse_on_busy(body.on_busy or ""), trace_context=trace_context(request))
+            options.has_proxy_key = not body.id and self._tasks.has_proxy_key(request)
+            rewind = model.new_rewind(body.replaces, body.seen) if body.replaces else None
+            with submitting(request, token, calls.user, body.task):
+                outcome = await calls.post(
+                    body.task,
+                    thread,
+                    body.text,
+                    files,
+                    message_id=body.id or header_key,
+                    arguments=body.arguments,
+                    options=options,
+                    rewind=rewind,
+                )
         return json_response(schema.Posted(outcome.id, outcome.thread_position, outcome.is_duplicate), 202)
 
     async def _follow(self, request: web.Request) -> web.StreamResponse:
@@ -209,12 +221,20 @@ class ThreadRoutes:
 
 async def read_json[Body: BaseModel](request: web.Request, kind: type[Body]) -> Body:
     """Return a body that may hold attachments. Raises PayloadTooLarge or InvalidRequest."""
-    body = await read_limited(request, BODY_BYTES_MAX)
+    return await parse_json(await read_limited(request, BODY_BYTES_MAX), kind)
+
+
+async def parse_json[Body: BaseModel](body: bytes, kind: type[Body]) -> Body:
+    """Validate a body from `read_limited`. Raises InvalidRequest."""
     try:
-        return await _off_loop_if_large(kind.model_validate_json, body)
+        return await off_loop_if_large(kind.model_validate_json, body)
     except ValidationError as error:
         name, problem = first_error(error, 4)
         raise InvalidRequest(f"invalid {name or 'request body'}: {problem}") from None
+
+
+async def _parse_posted_file(file: schema.PostedFile) -> File:
+    return await parse_file(file.url or file.data, file.media_type, file.filename)
 
 
 async def parse_file(source: str, media_type: str, filename: str = "") -> File:
@@ -227,13 +247,14 @@ async def parse_file(source: str, media_type: str, filename: str = "") -> File:
         if not header.endswith(";base64"):
             raise InvalidRequest(f"the data URL of attachment {filename[:100]!r} is not in base64; encode it so")
     try:
-        content = await _off_loop_if_large(lambda text: base64.b64decode(text, validate=True), source)
+        content = await off_loop_if_large(lambda text: base64.b64decode(text, validate=True), source)
     except ValueError:
         raise InvalidRequest(f"attachment {filename[:100]!r} is neither base64 nor an HTTP address") from None
     return File(content, media_type or "application/octet-stream", filename)
 
 
-async def _off_loop_if_large[T](function: Callable[[Any], T], data: bytes | str) -> T:
+async def off_loop_if_large[T](function: Callable[[Any], T], data: bytes | str) -> T:
+    """Return `function(data)`, from a thread if the data is large."""
     return await asyncio.to_thread(function, data) if len(data) > PARSED_HERE_BYTES else function(data)
 
 

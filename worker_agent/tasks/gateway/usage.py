@@ -201,7 +201,7 @@ class UserUsage(Usage):
         if wait_s is None:
             # A flood ignores Retry-After, so quick refusals would fill the loop too.
             await hold_refusal(request, WAIT_S_MAX)
-            raise TooBusy(TOO_MANY_REQUESTS, retry_after_s=WAIT_S_MAX)
+            raise _too_many_requests(request)
         places = self._find_share().places
         if wait_s or places.locked():
             try:
@@ -209,7 +209,7 @@ class UserUsage(Usage):
                     await asyncio.sleep(wait_s)
                     await places.acquire()
             except TimeoutError:
-                raise TooBusy(TOO_MANY_REQUESTS, retry_after_s=WAIT_S_MAX) from None
+                raise _too_many_requests(request) from None
         else:
             await places.acquire()
         self._has_place = True
@@ -322,6 +322,11 @@ class UserUsage(Usage):
         if self._request.transport:
             self._request.transport.abort()
         return ConnectionResetError()
+
+
+def _too_many_requests(request: web.Request) -> TooBusy:
+    may_be_repeat = request.method == "POST" and "Idempotency-Key" in request.headers
+    return TooBusy(TOO_MANY_REQUESTS, retry_after_s=WAIT_S_MAX, is_definite=not may_be_repeat)
 
 
 def _count_rows(message: Message) -> int:

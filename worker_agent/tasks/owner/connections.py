@@ -12,11 +12,11 @@ import secrets
 from coordinator.api.v1.connection_pb2 import ConnectionLink, ConnectionRow, ConnectionWrite, OAuthGrant
 from coordinator.api.v1.task_pb2 import ReceiveAuthorizationRequest, ReceiveAuthorizationResponse, Task
 from coordinator.apps.connections.model import ROW_BYTES_MAX, STATE_TTL_S, check_name
+from coordinator.apps.threads.codes import new_code
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge, RefusalReason, Refused, VersionConflict
 from coordinator.common.model.keys import check_user_id
 from coordinator.fleet.tasks.model import FINAL_STATES
-from worker_agent.common.conversation.codes import new_code
 from worker_agent.tasks.owner.secrets import RESERVED, Secrets
 from worker_agent.tasks.owner.store.tenant import Tenant
 

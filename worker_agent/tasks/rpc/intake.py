@@ -89,7 +89,7 @@ class Intake:
         self._quotas = quotas
         self._deliveries = deliveries
         self._settings = settings
-        self.waiting_turns: dict[str, asyncio.Event] = {}
+        self._waiting_turns: dict[str, asyncio.Event] = {}
         """By task id, an event for each turn in admission control. It is set once the turn is stored or given up."""
         self.arguments = ArgumentChecker(router.blobs)
 
@@ -184,8 +184,8 @@ class Intake:
             return
 
         # A repeat through another gateway must not be told that nothing was stored, and its original be stored later.
-        while valid[0].task.id in self.waiting_turns:
-            await self.waiting_turns[valid[0].task.id].wait()
+        while valid[0].task.id in self._waiting_turns:
+            await self._waiting_turns[valid[0].task.id].wait()
         ticket = self._driver.apply(_request_admission, owner, valid)
         if ticket:
             changed_tenants = await self._accept_if_admitted(valid, ticket, owner=owner, refuse_at_s=refuse_at_s)
@@ -203,7 +203,7 @@ class Intake:
 
         Always releases the ticket. Returns the `Tenant`s whose writes the caller must wait for.
         """
-        has_left = self.waiting_turns.setdefault(ticket.entry.id, asyncio.Event())
+        has_left = self._waiting_turns.setdefault(ticket.entry.id, asyncio.Event())
         try:
             if not ticket.is_admitted and not ticket.refusal:
                 await self._wait_for_admission(ticket, refuse_at_s)
@@ -216,7 +216,7 @@ class Intake:
                 refuse_at_s = math.inf
             return await self._charge_and_accept(items, owner, refuse_at_s)
         finally:
-            self.waiting_turns.pop(ticket.entry.id, None)
+            self._waiting_turns.pop(ticket.entry.id, None)
             has_left.set()
             self._driver.apply(self._pool_of(ticket).end_admission, ticket)
 

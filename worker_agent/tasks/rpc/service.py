@@ -50,7 +50,7 @@ from worker_agent.tasks.rpc.dead_letters import Resolution
 from worker_agent.tasks.rpc.descendants import total_tokens
 from worker_agent.tasks.rpc.following import FollowStream
 from worker_agent.tasks.rpc.intake import Intake
-from worker_agent.tasks.rpc.screening import screen_turns
+from worker_agent.tasks.rpc.refusals import count_refusals
 
 _PHONE_CALL_METHODS = ("CancelTask", "SignalTask", "ReadThread", "UpdateThread")
 """The methods that a gateway may call without a token for a phone call, besides submitting and following.
@@ -129,7 +129,8 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             finally:  # What cannot be deferred may have arguments that take long to validate.
                 if request.may_defer and loop.time() > started_s + REQUEST_S_MAX:
                     self._unserved.note(started_s)
-            return task_pb2.SubmitTasksResponse(outcomes=outcomes)
+            accepts_reports = self._owners.node.context.cluster_version() >= model.THROTTLING_VERSION
+            return task_pb2.SubmitTasksResponse(outcomes=outcomes, accepts_refusal_reports=accepts_reports)
         _check_not_routed(request, (each.credential for each in request.tasks))
         caller = await self._callers.identify(caller_of(context), task_pb2.TaskCredential(), "SubmitTasks")
         tasks = list(request.tasks)
@@ -142,15 +143,20 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             ]
         )
 
-    async def ScreenTurns(self, request: task_pb2.ScreenTurnsRequest, context: Context) -> task_pb2.ScreenTurnsResponse:
-        _check_count(request.turns)
-        credentials = [each.credential for each in request.turns]
+    async def ReportRefusals(
+        self, request: task_pb2.ReportRefusalsRequest, context: Context
+    ) -> task_pb2.ReportRefusalsResponse:
+        _check_count(request.users)
         constraints = constraints_of_caller(context)
-        callers = await self._callers.identify_each(caller_of(context), credentials, "SubmitTasks", constraints)
-        retry_after_s = self._driver.apply(
-            screen_turns, self._driver, request.turns, callers, self._intake.waiting_turns
+        (caller,) = await self._callers.identify_each(
+            caller_of(context), [request.credential], "SubmitTasks", constraints, audits=False
         )
-        return task_pb2.ScreenTurnsResponse(retry_after_s=retry_after_s)
+        if isinstance(caller, CoordinatorError):
+            raise caller
+        owner = await self._owners.at(request.key_hash)
+        if request.users:
+            self._driver.apply(count_refusals, owner, request, caller)
+        return task_pb2.ReportRefusalsResponse()
 
     async def GetTask(self, request: task_pb2.GetTaskRequest, context: Context) -> task_pb2.GetTaskResponse:
         caller = await self._caller(request, context, "GetTask")

@@ -28,6 +28,7 @@ from coordinator.common.model.errors import (
     QueueFull,
     QuotaExceeded,
     Refused,
+    TooBusy,
     VersionConflict,
 )
 from coordinator.common.runtime.grpc.handlers import Context, Continuation, HandlerCache, method_name
@@ -72,7 +73,7 @@ def encode_error(error: CoordinatorError) -> cluster_pb2.ErrorDetail:
             detail.found_version = error.found_version
         case _:
             pass
-    detail.is_user_limit = isinstance(error, QueueFull | QuotaExceeded) and error.is_user_limit
+    detail.is_user_limit = isinstance(error, QueueFull | QuotaExceeded | TooBusy) and error.is_user_limit
     return detail
 
 

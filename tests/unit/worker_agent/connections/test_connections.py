@@ -13,12 +13,12 @@ import pytest
 from coordinator.api.v1.connection_pb2 import AuthorizationResponse, OAuthRequest
 from coordinator.api.v1.task_pb2 import ReceiveAuthorizationRequest
 from coordinator.apps.connections.model import turn_of_state
+from coordinator.apps.threads.codes import find_code
 from coordinator.common.model.errors import InvalidRequest, Refused, TaskError
 from tests.support.servers.oauth import CLIENT_ID, CLIENT_SECRET, OAuthServer
 from worker_agent import App, Context, NotConnected, Outage, PermanentError, Step, current_context
 from worker_agent.channels import Channel, Incoming, Outgoing
 from worker_agent.common import oauth_http as http
-from worker_agent.common.conversation.codes import find_code
 from worker_agent.connections import Connection, Gmail, McpServer
 from worker_agent.connections.declarations import GMAIL_SCOPE
 from worker_agent.testing import AppTester

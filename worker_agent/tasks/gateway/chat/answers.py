@@ -10,11 +10,11 @@ from contextlib import suppress
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
 from coordinator.api.v1.task_pb2 import TASK_STATE_RUNNING, TASK_STATE_WAITING, ListTasksRequest, TaskInfo, TaskSignal
 from coordinator.apps.threads.calls import ThreadCalls
+from coordinator.apps.threads.codes import find_code
 from coordinator.apps.threads.controls import awaits_yes_or_no
 from coordinator.common.model.errors import Refused, TaskFinished, TaskNotFound
 from coordinator.fleet.tasks.router import TaskRouter
 from coordinator.fleet.tasks.waits import new_answer
-from worker_agent.common.conversation.codes import find_code
 from worker_agent.tasks.gateway.chat.questions import Reaction, find_reaction, number_of
 from worker_agent.tasks.gateway.chat.request import ChatRequest, InvalidParameter, last_user_text, previous_reply
 from worker_agent.tasks.gateway.watched import Repeat

@@ -20,13 +20,17 @@ def has_own_key(headers: Mapping[str, str]) -> bool:
     return bool(key) and not key.startswith(PROXY_KEY_PREFIX)
 
 
-def turn_key(headers: Mapping[str, str], digest: str) -> str:
-    """Return the idempotency key of a request's task, or "". Raises InvalidParameter for a retry without a key."""
+def check_retry(headers: Mapping[str, str]) -> None:
+    """Raise InvalidParameter for a retry without a key."""
     if headers.get("X-Stainless-Retry-Count", "0") != "0" and not has_own_key(headers):
         raise InvalidParameter(
             "this is an automatic retry, and the first request may have started a turn; look for it with GET /v1/tasks "
             "before you send the message again, or give each message an Idempotency-Key header to make retries safe",
             code="ambiguous_retry",
         )
+
+
+def turn_key(headers: Mapping[str, str], digest: str) -> str:
+    """Return the idempotency key of a request's task, or ""."""
     key = headers.get("Idempotency-Key", "")
     return key and f"chat/{digest}/{hashlib.sha256(key.encode(errors='replace')).hexdigest()}"

@@ -125,6 +125,11 @@ def page(body: RunAgentInput) -> Json:
     return pages.page_argument(context=context, state=state, tools=tools)
 
 
+def start_event(thread_id: str, run_id: str) -> Json:
+    """Return the event that begins a run."""
+    return {"type": "RUN_STARTED", "threadId": thread_id, "runId": run_id, "protocolVersion": "1.0"}
+
+
 def error_event(message: str, code: str) -> Json:
     """Return the event that ends a run with an error."""
     return {"type": "RUN_ERROR", "message": message, "code": code}
@@ -152,7 +157,7 @@ class Renderer:
 
     def start(self) -> Json:
         """Return the first event."""
-        return {"type": "RUN_STARTED", **self._run, "protocolVersion": "1.0"}
+        return start_event(self._run["threadId"], self._run["runId"])
 
     def has(self, events: Sequence[ThreadEvent], *, has_earlier: bool) -> bool:
         """Return whether the client's messages end with those of a thread's last events."""

@@ -6,7 +6,7 @@ import asyncio
 import importlib
 import json
 from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, nullcontext, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -16,7 +16,7 @@ from aiohttp import web
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.api.v1.thread_pb2 import Attachment, ThreadEvent
 from coordinator.apps.threads import model
-from coordinator.apps.threads.calls import File
+from coordinator.apps.threads.calls import File, ThreadCalls
 from coordinator.apps.threads.controls import awaits_yes_or_no, is_bare_answer
 from coordinator.common.model.errors import (
     IdempotencyKeyReused,
@@ -31,12 +31,21 @@ from coordinator.features.blobs.reference import Reference, parse_reference
 from coordinator.features.blobs.transfer import download_value
 from coordinator.fleet.tasks.model import find_definition
 from worker_agent.tasks.gateway import schema
+from worker_agent.tasks.gateway.blobs import read_limited
 from worker_agent.tasks.gateway.bodies import FileSource
 from worker_agent.tasks.gateway.front_ends import ag_ui, ai_sdk, intents, pages
 from worker_agent.tasks.gateway.front_ends.runs import HISTORY_EVENTS, RECENT_EVENTS, FrontEndRun
+from worker_agent.tasks.gateway.preview import Preview, preview_conversation
 from worker_agent.tasks.gateway.responses import describe_error, error_headers, json_response
-from worker_agent.tasks.gateway.routes import TaskRoutes, submitting, trace_context
-from worker_agent.tasks.gateway.threads import ThreadRoutes, attachment_url, parse_file, read_json
+from worker_agent.tasks.gateway.routes import EVENT_STREAM, TaskRoutes, submitting, trace_context
+from worker_agent.tasks.gateway.threads import (
+    BODY_BYTES_MAX,
+    ThreadRoutes,
+    attachment_url,
+    off_loop_if_large,
+    parse_file,
+    parse_json,
+)
 from worker_agent.tasks.gateway.usage import usage_of
 from worker_agent.tasks.gateway.watched import Repeat, find_repeat
 
@@ -65,7 +74,23 @@ class FrontEndRoutes:
         calls, _, token = await self._threads.authorize(request, "SubmitTasks", schema.UserQuery)
         # The import takes 0.2 s, which neither a worker's start nor the loop that serves shards should pay.
         self._ag_ui_types = self._ag_ui_types or await asyncio.to_thread(importlib.import_module, "ag_ui.core")
-        body = await read_json(request, self._ag_ui_types.RunAgentInput)
+        data = await read_limited(request, BODY_BYTES_MAX)
+        preview = await off_loop_if_large(preview_conversation, data)
+        async with AsyncExitStack() as stack:
+            try:
+                calls = await stack.enter_async_context(_permit_turn(request, token, calls, preview))
+            except TooBusy as error:
+                assert preview
+                return _ag_ui_busy(ag_ui.start_event(preview.thread, preview.run_id), error)
+            body = await parse_json(data, self._ag_ui_types.RunAgentInput)
+            del data, preview
+            events = await self._begin_run(request, token, calls, body)
+        return events if isinstance(events, web.Response) else await self._stream(request, events, ag_ui.error_event)
+
+    async def _begin_run(
+        self, request: web.Request, token: Token, calls: ThreadCalls, body: Any
+    ) -> Batches | web.Response:
+        """Do what an AG-UI request asks for. Return the events to stream, or the response that refuses its turn."""
         renderer = ag_ui.Renderer(body)
         run = FrontEndRun(calls, body.thread_id, usage_of(request))
         await run.load(RECENT_EVENTS)
@@ -85,9 +110,9 @@ class FrontEndRoutes:
         try:
             outcome = await _carry_out(request, token, run, intent, copy=copy, page=lambda: ag_ui.page(body))
         except TooBusy as error:
-            return await self._stream(request, _ag_ui_busy(renderer, error), ag_ui.error_event)
+            return _ag_ui_busy(renderer.start(), error)
         if isinstance(outcome, intents.Refuse):
-            return await self._stream(request, _ag_ui_refusal(run, renderer, outcome), ag_ui.error_event)
+            return _ag_ui_refusal(run, renderer, outcome)
         if outcome.stored:
             run.turns.add(outcome.stored.turn)
             position = max(position, outcome.stored.position)
@@ -99,26 +124,25 @@ class FrontEndRoutes:
         # A client that only reconnects, or that has missed something, first gets a snapshot.
         brings_news = has_new_message or bool(answers)
         renderer.is_stale = not brings_news or not renderer.has(run.history(position), has_earlier=run.has_earlier)
-        return await self._stream(request, _ag_ui_events(run, renderer, position), ag_ui.error_event)
+        return _ag_ui_events(run, renderer, position)
 
     async def _send(self, request: web.Request) -> web.StreamResponse:
         calls, _, token = await self._threads.authorize(request, "SubmitTasks", schema.UserQuery)
-        body = await read_json(request, ai_sdk.ChatBody)
-        subject = body.subject()
-        run = FrontEndRun(calls, body.id, usage_of(request))
-        if subject.role != "user":
+        data = await read_limited(request, BODY_BYTES_MAX)
+        preview = await off_loop_if_large(preview_conversation, data)
+        try:
+            async with _permit_turn(request, token, calls, preview) as calls:
+                body = await parse_json(data, ai_sdk.ChatBody)
+                del data, preview
+                subject = body.subject()
+                run = FrontEndRun(calls, body.id, usage_of(request))
+                outcome = await _send_message(request, token, run, body) if subject.role == "user" else None
+        except TooBusy as error:  # `useChat` shows the body as it is.
+            return web.Response(status=429, text=str(error), headers=error_headers(error, 429))
+        if outcome is None:
             if body.trigger == "regenerate-message":
                 return _ai_sdk_refusal(intents.CANNOT_REGENERATE)
             return await self._continue(request, run, subject)
-
-        # The client also sends an answer that it has held back. That one loses against this message, which may say no.
-        await run.load(RECENT_EVENTS)
-        copy = body.read_copy()
-        intent = await _decide(run, copy, find_repeat(request))
-        try:
-            outcome = await _carry_out(request, token, run, intent, copy=copy, page=body.page)
-        except TooBusy as error:  # `useChat` shows the body as it is.
-            return web.Response(status=429, text=str(error), headers=error_headers(error, 429))
         if isinstance(outcome, intents.Refuse):
             return _ai_sdk_refusal(outcome.text)
         assert outcome.stored
@@ -195,6 +219,27 @@ class FrontEndRoutes:
                 stopping = Overloaded("the gateway is stopping; reconnect to follow the turn")
                 await usage_of(request).send(response, encode_error(stopping))
         return response
+
+
+def _permit_turn(
+    request: web.Request, token: Token, calls: ThreadCalls, preview: Preview | None
+) -> AbstractAsyncContextManager[ThreadCalls]:
+    """Return the context that throttles a user's message before the request is parsed and its thread is read."""
+    task = request.match_info["task"]
+    if preview is None or not token.scope.lists(task):
+        return nullcontext(calls)
+    return calls.permit_turn(task, preview.thread, text=preview.text, message_id=preview.message_id)
+
+
+async def _send_message(
+    request: web.Request, token: Token, run: FrontEndRun, body: ai_sdk.ChatBody
+) -> intents.Join | intents.Refuse:
+    """Carry out a request of the AI SDK whose subject is the user's message."""
+    # The client also sends an answer that it has held back. That one loses against this message, which may say no.
+    await run.load(RECENT_EVENTS)
+    copy = body.read_copy()
+    intent = await _decide(run, copy, find_repeat(request))
+    return await _carry_out(request, token, run, intent, copy=copy, page=body.page)
 
 
 async def _decide(run: FrontEndRun, copy: intents.Copy, repeat: Repeat | None) -> intents.Intent:
@@ -321,9 +366,10 @@ async def _ag_ui_refusal(run: FrontEndRun, renderer: ag_ui.Renderer, refusal: in
     yield [*renderer.mark(run.page.thread), ag_ui.error_event(refusal.text, "not_sent")]
 
 
-async def _ag_ui_busy(renderer: ag_ui.Renderer, error: TooBusy) -> Batches:
-    """Yield a run that fails at once with the code "not_sent". It has no snapshot, which would add to the overload."""
-    yield [renderer.start(), ag_ui.error_event(str(error), "not_sent")]
+def _ag_ui_busy(start: Json, error: TooBusy) -> web.Response:
+    """Return a run that fails at once. It has no snapshot, which would add to the overload."""
+    code = "not_sent" if error.DEFINITE else "TooBusy"
+    return web.Response(body=_encode([start, ag_ui.error_event(str(error), code)]), content_type=EVENT_STREAM)
 
 
 async def _ag_ui_events(run: FrontEndRun, renderer: ag_ui.Renderer, position: int) -> Batches:

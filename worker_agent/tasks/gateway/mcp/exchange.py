@@ -208,9 +208,9 @@ class Exchange:
         if self._session:
             submission.trace_context[_CALL] = _digest(self._session, self._id)
         with submitting(self._request, self._token, self._user, params.name):
-            blobs = self._router.blobs(self._user)
-            submission.arguments = await store_value(blobs, arguments, PAYLOAD_INLINE_BYTES_MAX)
-            return (await self._router.submit(submission)).id
+            async with self._router.permit_turn(submission) as router:
+                submission.arguments = await store_value(router.blobs(self._user), arguments, PAYLOAD_INLINE_BYTES_MAX)
+                return (await router.submit(submission)).id
 
     async def _answer(self, task: task_pb2.TaskInfo, answers: Mapping[str, object]) -> None:
         """Send the answers to the questions that are still open. A late one must not answer the next wait."""

@@ -196,6 +196,12 @@ class Acceptance:
             return None
         if self._codes.find_approval(tenant, submission) or self._stops_a_turn(tenant, submission):
             return None
+        return self.describe_turn(submission)
+
+    def describe_turn(self, submission: TaskSubmission) -> QueueEntry:
+        """Return the entry that a turn has once it is admitted. Raises InvalidRequest."""
+        context = self._context
+        definition = model.find_definition(context.catalog, submission.name)
         # Under overload most turns get no further, so this builds no more of the task than its queue needs.
         priority = validation.priority_of(submission, model.declared_priority(context.catalog, submission.name))
         task = Task(

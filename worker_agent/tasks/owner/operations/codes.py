@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from coordinator.api.v1.task_pb2 import TaskSubmission
 from coordinator.api.v1.thread_pb2 import ThreadEvent
+from coordinator.apps.threads.codes import find_code
 from coordinator.fleet.tasks.waits import USER, new_answer, set_sender
-from worker_agent.common.conversation.codes import find_code
 from worker_agent.tasks.owner.operations.control import Control
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.tenant import Tenant

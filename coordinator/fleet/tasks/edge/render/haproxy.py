@@ -34,8 +34,7 @@ from coordinator.fleet.tasks.edge.model import (
     Edge,
 )
 from coordinator.fleet.tasks.edge.render.common import NOTICE, USER_REQUESTS_MAX, indent
-from coordinator.fleet.tasks.model import BUSY_MESSAGE, RETRY_AFTER_S_MIN
-from coordinator.fleet.tasks.screening import EARLY_RETRY_HOLD_S
+from coordinator.fleet.tasks.model import BUSY_MESSAGE, EARLY_RETRY_HOLD_S, RETRY_AFTER_S_MIN
 
 REFUSAL_MEMORY_S = 0.8 * RETRY_AFTER_S_MIN
 """How long HAProxy remembers a refusal. It is less than any Retry-After, so a client that obeys that is never held."""
@@ -419,7 +418,7 @@ def _repeat_rules() -> list[str]:
 
 def _refusals() -> list[str]:
     """Return the rules that answer as a gateway does, in the format of each protocol."""
-    error = {"code": "TooBusy", "message": BUSY_MESSAGE, "definite": True}
+    error = {"code": "TooBusy", "message": BUSY_MESSAGE, "definite": False}  # It may be a repeat.
     chat_error = {"error": {"message": BUSY_MESSAGE, "type": "rate_limit_error", "param": None, "code": "TooBusy"}}
     # The answer is always the same, so any page may read it.
     refuse = (

@@ -286,7 +286,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                 expected = role is not Role.MASTER and (role is not Role.READER or not is_content)
             elif name in (
                 "SubmitTasks",
-                "ScreenTurns",
+                "ReportRefusals",
                 "GetTask",
                 "ReadJournal",
                 "WaitTasks",
