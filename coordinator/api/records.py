@@ -1214,6 +1214,22 @@ class Master(Record, proto="cluster.Master"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class GatewayStatus(Record, proto="session.GatewayStatus"):
+    """The process in which a shard worker serves its HTTP gateway."""
+
+    process_id: int = 0
+    """Its process id on the worker's machine; 0 while the worker is replacing it."""
+    memory_bytes: int = 0
+    """Its resident memory."""
+    restarts: int = 0
+    """How often the worker has had to replace it."""
+    last_exit: str = ""
+    """Why the last one ended, such as "ended by SIGKILL"."""
+    exited_unix_ms: int = 0
+    """When that was."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class GetStatusResponse(Record, proto="cluster.GetStatusResponse"):
     """A summary of the cluster."""
 
@@ -1275,6 +1291,8 @@ class GetStatusResponse(Record, proto="cluster.GetStatusResponse"):
     confinement_gaps: Sequence[str] = field(default_factory=list)
     """Limits and protections that a worker's machine cannot enforce. They do not affect health, because some
     machines, such as containers, never can."""
+    gateways: Mapping[str, GatewayStatus] = field(default_factory=dict)
+    """By worker id, the gateway processes of the connected workers."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2011,6 +2029,8 @@ class NodeMetrics(Record, proto="session.NodeMetrics"):
     """Its dispatcher has just refused turns because of overload, other than those of a user who floods it."""
     is_stopping: bool = False
     """It has begun a planned stop."""
+    gateway: GatewayStatus = field(default_factory=GatewayStatus._absent)
+    """Its gateway's own process; absent if it has none. From cluster version 3."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -91,6 +91,7 @@ def node_text(view: records.NodeView) -> str:
         ("gRPC", node.grpc_address or NOTHING),
         ("peer", metrics.peer_address or NOTHING),
         ("HTTP", node.http_address or NOTHING),
+        *([("gateway", f"process {metrics.gateway.process_id or 'down'}")] if metrics.gateway else []),
         ("version", node.version or NOTHING),
         ("labels", ", ".join(f"{name}={node.labels[name]}" for name in sorted(node.labels)) or NOTHING),
         ("registered", local_time(node.registered_unix_ms)),

@@ -68,6 +68,7 @@ def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary
         ("leader", f"{response.leader_id or 'none'}, term {response.term}, index {response.index}"),
         ("version", f"cluster version {response.cluster_version}"),
         ("workers", states or "none"),
+        *([("gateways", _gateways_text(response.gateways))] if response.gateways else []),
         ("shards", shards),
         ("survives", survival_text(response)),
         ("moves", moves),
@@ -76,6 +77,13 @@ def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary
         ("last change", local_time(response.time_unix_ms)),
     ]
     return join_lines(*_problem_lines(response), facts(pairs), "", masters_table(response.masters))
+
+
+def _gateways_text(gateways: Mapping[str, records.GatewayStatus]) -> str:
+    running = sum(bool(each.process_id) for each in gateways.values())
+    memory_bytes = sum(each.memory_bytes for each in gateways.values())
+    restarts = sum(each.restarts for each in gateways.values())
+    return f"{running} of {len(gateways)} processes running, in {memory_bytes >> 20} MiB; {restarts} restart(s)"
 
 
 def _describe_app_errors(errors: Mapping[str, str]) -> list[str]:

@@ -235,7 +235,7 @@ def master_at(master_id: str, host: str, offset: int = 0) -> MasterSettings:
 
 def _moved[Settings: (MasterSettings, WorkerSettings)](daemon: Settings, old_host: str, new_host: str) -> Settings:
     changes: dict[str, Any] = {}
-    for kind in ("grpc", "peer", "http", "gateway"):
+    for kind in ("grpc", "peer", "http", "gateway", "critical"):
         address = getattr(daemon, f"{kind}_address", "")
         if not address:
             continue

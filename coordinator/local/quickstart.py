@@ -121,10 +121,12 @@ def _new_worker(defaults: WorkerSettings, number: int, *, has_standard_ports: bo
         grpc_port = 7300 + number
         http_port = 7400 + number
         gateway_port = 7500 + number
+        critical_address = ""
     else:
-        # The worker picks these two at each start. The gateway's is saved, so that an open chat page can reconnect.
+        # The worker picks these three at each start. The gateway's is saved, so that an open chat page can reconnect.
         grpc_port = 0
         http_port = 0
+        critical_address = f"{LOOPBACK}:0"
         [gateway_port] = free_ports(1)
     return replace(
         defaults,
@@ -132,6 +134,7 @@ def _new_worker(defaults: WorkerSettings, number: int, *, has_standard_ports: bo
         grpc_address=f"{LOOPBACK}:{grpc_port}",
         http_address=f"{LOOPBACK}:{http_port}",
         gateway_address=f"{LOOPBACK}:{gateway_port}" if defaults.gateway_address else "",
+        critical_address=critical_address,
     )
 
 
@@ -162,7 +165,7 @@ def check_not_in_use(directory: Path, config: ClusterConfig, daemon_ids: Sequenc
 
 def check_ports(daemon: MasterSettings | WorkerSettings) -> None:
     """Raise LocalError if a port of the daemon is taken."""
-    for kind in ("gRPC", "peer", "HTTP", "gateway"):
+    for kind in ("gRPC", "peer", "HTTP", "gateway", "critical"):
         option = kind.lower()
         if not (address := getattr(daemon, f"{option}_bind", "") or getattr(daemon, f"{option}_address", "")):
             continue

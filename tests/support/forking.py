@@ -39,7 +39,7 @@ MODULES = {
         "worker_agent.main",
         "worker_agent.daemon.agent",
         "worker_agent.tasks.executor.executor",
-        "worker_agent.tasks.gateway.server",
+        "worker_agent.tasks.gateway.ports",
     ),
 }
 """What each command's server imports."""

@@ -2,6 +2,7 @@
 
 import gc
 import json
+import os
 import socket
 import threading
 from collections import Counter
@@ -10,7 +11,7 @@ from types import FrameType
 
 STARTUP = """
 import sys
-if any(each.endswith("worker-agent") for each in sys.orig_argv):
+if any(each.endswith(("worker-agent", "gateway.process")) for each in sys.orig_argv):
     from tests.support.garbage import serve
     serve({directory!r})
 """
@@ -20,7 +21,7 @@ if any(each.endswith("worker-agent") for each in sys.orig_argv):
 def serve(directory: str) -> None:
     """Keep all that collections find in this process, and report it to each connection."""
     listener = socket.create_server(("127.0.0.1", 0))
-    Path(directory, "garbage.port").write_text(str(listener.getsockname()[1]))
+    Path(directory, f"{os.getpid()}.garbage-port").write_text(str(listener.getsockname()[1]))
 
     def answer() -> None:
         while True:
@@ -55,6 +56,11 @@ def _kind(garbage: object) -> str:
 
 def take_garbage(directory: Path) -> Counter[str]:
     """Return the objects that only a collection could free since the last call, by their kind."""
-    port = int((directory / "garbage.port").read_text())
-    with socket.create_connection(("127.0.0.1", port)) as connection, connection.makefile() as answer:
-        return Counter(json.load(answer))
+    found = Counter[str]()
+    for path in directory.glob("*.garbage-port"):
+        with (
+            socket.create_connection(("127.0.0.1", int(path.read_text()))) as connection,
+            connection.makefile() as answer,
+        ):
+            found.update(json.load(answer))
+    return found

@@ -1,15 +1,19 @@
 """Start a small cluster whose workers serve the gateway."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+
+import psutil
 
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
+
+GATEWAY_MODULE = "worker_agent.tasks.gateway.process"
 
 
 @contextmanager
@@ -33,6 +37,16 @@ def gateway_cluster(directory: Path, *workers: dict[str, Any]) -> Iterator[Local
         tasks = cluster.client().tasks
         wait_until(lambda: len(tasks.catalog().instances) == len(workers), "every worker has registered the app")
         yield cluster
+
+
+def gateway_process(cluster: LocalCluster, worker_id: str) -> psutil.Process:
+    """Return the process that serves a worker's gateway: its child, or a stateless worker itself."""
+    worker = psutil.Process(cluster.process(worker_id).process_id)
+    for child in worker.children():
+        with suppress(psutil.NoSuchProcess):
+            if GATEWAY_MODULE in child.cmdline():
+                return child
+    return worker
 
 
 def gateway_address(cluster: LocalCluster, worker_id: str) -> str:

@@ -17,7 +17,7 @@ from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.cluster import unique_name
 from tests.support.faults.freezing import frozen
-from tests.support.gateway import gateway_address
+from tests.support.gateway import gateway_address, gateway_process
 from tests.support.servers.scripted_model import ScriptedModel, scripted_model
 from tests.support.waiting import WAIT_S
 
@@ -57,10 +57,10 @@ class Chats:
 
     @contextmanager
     def frozen(self, worker_id: str) -> Iterator[None]:
-        """Freeze a worker for the block, and wait afterwards until the cluster is whole again."""
+        """Freeze a worker and its gateway for the block, and wait afterwards until the cluster is whole again."""
         process_id = self.cluster.process(worker_id).process_id
         assert process_id
-        with frozen(process_id):
+        with frozen(process_id), frozen(gateway_process(self.cluster, worker_id).pid):
             yield
         self.cluster.wait_ready()
         wait_for_instances(self.cluster)

@@ -96,6 +96,9 @@ class TaskLayerParts(Protocol):
     def start_tokens(self, stack: AsyncExitStack) -> None:
         """Follow what authenticates HTTP callers."""
 
+    async def prepare_gateway(self, stack: AsyncExitStack) -> None:
+        """Take the HTTP ports, if this worker has a gateway."""
+
     def start_upkeep(self, stack: AsyncExitStack) -> None:
         """Start the periodic work."""
 

@@ -96,6 +96,8 @@ class WorkerAgent:
 
     async def _start(self, stack: AsyncExitStack) -> None:
         """Start the parts. When `stack` closes, it stops them in the reverse order."""
+        await self._tasks.prepare_gateway(stack)
+
         # Learn who may call, while the app is still loading.
         await self._cluster.start_guard(stack)
         self._tasks.start_tokens(stack)

@@ -193,7 +193,7 @@ def _take_share(share: MachineShare) -> None:
     from worker_agent.common.process.cgroup_limits import divide_limits
 
     divide_limits(share.worker_count)
-    for descriptor in share.gateway_descriptors:
+    for descriptor in (*share.gateway_descriptors, *share.critical_descriptors):
         os.set_inheritable(descriptor, False)  # Or a handler could accept the callers' connections.
 
 

@@ -9,7 +9,6 @@ The executor already exists, because foundation.py has begun to load the app.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
@@ -37,7 +36,6 @@ from coordinator.client import AsyncClusterClient
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.background import run_in_background
 from coordinator.common.runtime.threads import in_thread
-from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.fleet.tasks.schemas import check_validator
 from worker_agent.cluster.assembly import ClusterParts, TaskHooks
 from worker_agent.cluster.blobs.service import BlobService
@@ -58,10 +56,10 @@ from worker_agent.tasks.quotas.service import QuotaService
 from worker_agent.tasks.releases.mirror import ReleaseMirror
 from worker_agent.tasks.releases.store import ReleaseStore
 from worker_agent.tasks.rpc.app import AppService
+from worker_agent.tasks.rpc.authentication import Authentication
 from worker_agent.tasks.rpc.callers import Callers, check_user_access
 from worker_agent.tasks.rpc.deliveries import Deliveries
 from worker_agent.tasks.rpc.intake import Intake
-from worker_agent.tasks.rpc.issuer import Issuer
 from worker_agent.tasks.rpc.schedules import ScheduleService
 from worker_agent.tasks.rpc.service import TaskService
 from worker_agent.tasks.sources.host import Sources
@@ -70,9 +68,7 @@ from worker_agent.tasks.users.service import UserService
 
 if TYPE_CHECKING:  # A worker without an app or without a gateway does not load these.
     from worker_agent.tasks.executor.executor import Executor
-    from worker_agent.tasks.gateway.server import Gateway
-
-_log = logging.getLogger(__name__)
+    from worker_agent.tasks.gateway.ports import HttpPorts
 
 
 def create_task_hooks(client: AsyncClusterClient, executor: Executor | None) -> TaskHooks:
@@ -119,13 +115,8 @@ class TaskParts:
         self._missing_extra = _find_missing_extra()
 
         # Who is calling.
-        self._issuer = Issuer(config.sign_in, context.clock) if config.sign_in.issuer else None
-        self.tokens = TokenVerifier(
-            client.internal.sync_tokens,
-            context.clock,
-            digests=client.master_connections.digests,
-            identify_issued=self._issuer.identify if self._issuer else None,
-        )
+        self._authentication = Authentication(config.sign_in, client, context.clock)
+        self.tokens = self._authentication.tokens
         callers = Callers(self.tokens, cluster.grants, router.catalog, config.tasks)
 
         # The owners, and the ways in which tasks reach them.
@@ -162,13 +153,12 @@ class TaskParts:
             disk=cluster.disk,
             sdk=SdkSettings.from_config(config, app_directory(config, self._node.id)),
             forget=executor.forget if executor else None,
-            has_issuer=bool(self._issuer),
+            has_issuer=bool(config.sign_in.issuer),
         )
         self.app_service = AppService(executor, self._node.id, store=releases, storage=archives)
 
         # What only some workers start.
-        self._gateway: Gateway | None = None
-        self._gateway_address = ""
+        self._ports: HttpPorts | None = None
         self._tasks_ended: StopBarrier | None = None
         self._requests_ended: StopBarrier | None = None
 
@@ -182,7 +172,7 @@ class TaskParts:
             latencies=(recorded.observations, self.owners.metrics.observations),
             dispatcher=self.owners,
             collector=self.owners.metrics,
-            app_load=executor.app_load if executor else AppLoad,
+            app_load=self._app_load,
             application=executor,
             app_problem=lambda: executor.problem if executor else "",
             tasks_waiting=lambda: self.owners.waiting,
@@ -217,11 +207,19 @@ class TaskParts:
 
     def start_tokens(self, stack: AsyncExitStack) -> None:
         """Follow the cluster's bearer tokens, and the keys of the sign-in provider."""
-        stack.push_async_callback(self.tokens.close)
-        self.tokens.start_polling()
-        if self._issuer:
-            stack.push_async_callback(self._issuer.close)
-            self._issuer.start_polling()
+        stack.push_async_callback(self._authentication.close)
+        self._authentication.start_polling()
+
+    async def prepare_gateway(self, stack: AsyncExitStack) -> None:
+        """Take the HTTP ports, if this worker has a gateway."""
+        if self.executor is None or "gateway" not in self._context.endpoints:
+            return
+        from worker_agent.tasks.gateway.ports import HttpPorts
+
+        self._ports = HttpPorts(
+            self._context, self._client, tokens=self.tokens, executor=self.executor, unserved=self.unserved
+        )
+        await self._ports.bind(stack)
 
     def start_upkeep(self, stack: AsyncExitStack) -> None:
         """Read the message brokers, look for loops without a job, and keep copies of the releases beside shards."""
@@ -232,28 +230,8 @@ class TaskParts:
 
     async def start_gateway(self, stack: AsyncExitStack, *, health: Callable[[], str]) -> None:
         """Start the HTTP gateway, if this worker has one."""
-        context = self._context
-        endpoint = context.endpoints.get("gateway")
-        if endpoint is None:
-            return
-        from worker_agent.tasks.gateway.server import Gateway
-
-        self._gateway = Gateway(
-            context.settings,
-            self._client,
-            self.tokens,
-            self.executor,
-            credentials=context.credentials,
-            clock=context.cluster_clock,
-            health=health,
-            sign_in=context.config.sign_in,
-            unserved=self.unserved,
-            cluster_version=context.cluster_version,
-        )
-        bound = await self._gateway.start(endpoint.bind, context.share.gateway_descriptors if context.share else ())
-        stack.push_async_callback(self._gateway.close)
-        _log.info("HTTP gateway listening on %s", bound)
-        self._gateway_address = endpoint.advertised(bound)
+        if self._ports:
+            await self._ports.start(stack, health=health)
 
     async def join_stop_barriers(self, stack: AsyncExitStack) -> None:
         """Let the workers that share a machine wait for each other in `drain`."""
@@ -267,18 +245,20 @@ class TaskParts:
     def start_executor(self, sampler: LoadSampler) -> None:
         """Register the app, if there is one, and begin to take tasks. The foundation closes the executor."""
         if self.executor is not None:
+            addresses = self._ports.addresses if self._ports else {}
             self.executor.start(
                 sampler,
                 incarnation=self._node.incarnation,
                 grpc_address=self._node.grpc_address,
-                gateway_address=self._gateway_address,
+                gateway_address=addresses.get("gateway", ""),
+                critical_address=addresses.get("critical", ""),
             )
 
     async def drain(self, step_grace_s: float) -> None:
         """Finish the steps in flight. The gateway stays open meanwhile, because it may be streaming their output."""
         leaving = []
-        if self._gateway:
-            leaving.append(self._gateway.leave())
+        if self._ports:
+            leaving.append(self._ports.leave())
         if self.executor:
             leaving.append(self.executor.drain(step_grace_s))
         await asyncio.gather(*leaving)
@@ -292,8 +272,8 @@ class TaskParts:
         if self._tasks_ended:
             others.append(self._tasks_ended.arrive(step_grace_s))
         await asyncio.gather(*others)
-        if self._gateway:
-            await self._gateway.close()
+        if self._ports:
+            await self._ports.close()
         if self._requests_ended:
             await self._requests_ended.arrive(settings.stop_grace_s)
 
@@ -307,6 +287,10 @@ class TaskParts:
     async def close_services(self) -> None:
         """Release what the gRPC services hold, once the server has stopped."""
         await self.quota_service.close()
+
+    def _app_load(self) -> AppLoad:
+        load = self.executor.app_load() if self.executor else AppLoad()
+        return load._replace(gateway_loop=self._ports.loop_use if self._ports else None)
 
     def _on_heartbeat(self, metrics: NodeMetrics) -> None:
         if self.executor is not None:
@@ -322,6 +306,8 @@ class TaskParts:
         executor = self.executor
         if executor is None:
             return
+        if self._ports:
+            self._ports.fill_metrics(metrics)
         metrics.running_tasks = executor.running
         metrics.accepts_tasks = executor.accepts_tasks
         metrics.app_error = executor.app_error

@@ -38,7 +38,7 @@ class _Foundation:
     async def prepare(self) -> TaskHooks:
         await import_in_thread("worker_agent.tasks.assembly")
         if "gateway" in self.context.endpoints:
-            await import_in_thread("worker_agent.tasks.gateway.server")
+            await import_in_thread("worker_agent.tasks.gateway.ports")
         from worker_agent.tasks.assembly import create_task_hooks
 
         return create_task_hooks(self.client, self.executor)

@@ -484,6 +484,27 @@ class GetStatusResponse(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class GatewaysEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _session_pb2.GatewayStatus: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _session_pb2.GatewayStatus | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     LEADER_ID_FIELD_NUMBER: _builtins.int
@@ -512,6 +533,7 @@ class GetStatusResponse(_message.Message):
     APP_ERRORS_FIELD_NUMBER: _builtins.int
     PROBLEMS_NAMING_USERS_FIELD_NUMBER: _builtins.int
     CONFINEMENT_GAPS_FIELD_NUMBER: _builtins.int
+    GATEWAYS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster id."""
     cluster_name: _builtins.str
@@ -588,6 +610,10 @@ class GetStatusResponse(_message.Message):
         such as containers, never can.
         """
 
+    @_builtins.property
+    def gateways(self) -> _containers.MessageMap[_builtins.str, _session_pb2.GatewayStatus]:
+        """By worker id, the gateway processes of the connected workers."""
+
     def __init__(
         self,
         *,
@@ -619,10 +645,11 @@ class GetStatusResponse(_message.Message):
         app_errors: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         problems_naming_users: _abc.Iterable[_builtins.str] | None = ...,
         confinement_gaps: _abc.Iterable[_builtins.str] | None = ...,
+        gateways: _abc.Mapping[_builtins.str, _session_pb2.GatewayStatus] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_errors", b"app_errors", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version", b"cluster_version", "confinement_gaps", b"confinement_gaps", "copies_min", b"copies_min", "critical_problems", b"critical_problems", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "master_failures_survived", b"master_failures_survived", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "notes", b"notes", "pools", b"pools", "problems", b"problems", "problems_naming_users", b"problems_naming_users", "progress", b"progress", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms", "worker_failures_survived", b"worker_failures_survived"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_errors", b"app_errors", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version", b"cluster_version", "confinement_gaps", b"confinement_gaps", "copies_min", b"copies_min", "critical_problems", b"critical_problems", "gateways", b"gateways", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "master_failures_survived", b"master_failures_survived", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "notes", b"notes", "pools", b"pools", "problems", b"problems", "problems_naming_users", b"problems_naming_users", "progress", b"progress", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms", "worker_failures_survived", b"worker_failures_survived"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -677,6 +677,7 @@ class NodeMetrics(_message.Message):
     IS_IN_MAINTENANCE_FIELD_NUMBER: _builtins.int
     REFUSES_TURNS_FIELD_NUMBER: _builtins.int
     IS_STOPPING_FIELD_NUMBER: _builtins.int
+    GATEWAY_FIELD_NUMBER: _builtins.int
     cpu_percent: _builtins.float
     """CPU utilization of the host or of the worker's cgroup limit, whichever is higher, 0 to 100."""
     memory_percent: _builtins.float
@@ -775,6 +776,10 @@ class NodeMetrics(_message.Message):
     def round_trips_ms(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
         """The median time of its latest round trips to other shard workers, by their gRPC address."""
 
+    @_builtins.property
+    def gateway(self) -> Global___GatewayStatus:
+        """Its gateway's own process; absent if it has none. From cluster version 3."""
+
     def __init__(
         self,
         *,
@@ -817,14 +822,53 @@ class NodeMetrics(_message.Message):
         is_in_maintenance: _builtins.bool = ...,
         refuses_turns: _builtins.bool = ...,
         is_stopping: _builtins.bool = ...,
+        gateway: Global___GatewayStatus | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["app_report", b"app_report", "utilization", b"utilization"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["app_report", b"app_report", "gateway", b"gateway", "utilization", b"utilization"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "app_error", b"app_error", "app_report", b"app_report", "block_note", b"block_note", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_level", b"disk_level", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "is_in_maintenance", b"is_in_maintenance", "is_stopping", b"is_stopping", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "peer_address", b"peer_address", "probe_lateness_ms", b"probe_lateness_ms", "refuses_turns", b"refuses_turns", "rejected_per_s", b"rejected_per_s", "relayed_peers", b"relayed_peers", "resident_memory_bytes", b"resident_memory_bytes", "round_trips_ms", b"round_trips_ms", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "slowdown", b"slowdown", "source_problems", b"source_problems", "sync_ms", b"sync_ms", "unreachable_peer_ports", b"unreachable_peer_ports", "unreachable_peers", b"unreachable_peers", "unserved_ms", b"unserved_ms", "unwritable_shards", b"unwritable_shards", "utilization", b"utilization", "write_ms", b"write_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "app_error", b"app_error", "app_report", b"app_report", "block_note", b"block_note", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_skew_ms", b"clock_skew_ms", "confinement_gaps", b"confinement_gaps", "cpu_percent", b"cpu_percent", "disk_level", b"disk_level", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "gateway", b"gateway", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "is_in_maintenance", b"is_in_maintenance", "is_stopping", b"is_stopping", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "peer_address", b"peer_address", "probe_lateness_ms", b"probe_lateness_ms", "refuses_turns", b"refuses_turns", "rejected_per_s", b"rejected_per_s", "relayed_peers", b"relayed_peers", "resident_memory_bytes", b"resident_memory_bytes", "round_trips_ms", b"round_trips_ms", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "slowdown", b"slowdown", "source_problems", b"source_problems", "sync_ms", b"sync_ms", "unreachable_peer_ports", b"unreachable_peer_ports", "unreachable_peers", b"unreachable_peers", "unserved_ms", b"unserved_ms", "unwritable_shards", b"unwritable_shards", "utilization", b"utilization", "write_ms", b"write_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeMetrics: _TypeAlias = NodeMetrics  # noqa: Y015
+
+@_typing.final
+class GatewayStatus(_message.Message):
+    """The process in which a shard worker serves its HTTP gateway."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PROCESS_ID_FIELD_NUMBER: _builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    RESTARTS_FIELD_NUMBER: _builtins.int
+    LAST_EXIT_FIELD_NUMBER: _builtins.int
+    EXITED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    process_id: _builtins.int
+    """Its process id on the worker's machine; 0 while the worker is replacing it."""
+    memory_bytes: _builtins.int
+    """Its resident memory."""
+    restarts: _builtins.int
+    """How often the worker has had to replace it."""
+    last_exit: _builtins.str
+    """Why the last one ended, such as "ended by SIGKILL"."""
+    exited_unix_ms: _builtins.int
+    """When that was."""
+    def __init__(
+        self,
+        *,
+        process_id: _builtins.int = ...,
+        memory_bytes: _builtins.int = ...,
+        restarts: _builtins.int = ...,
+        last_exit: _builtins.str = ...,
+        exited_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exited_unix_ms", b"exited_unix_ms", "last_exit", b"last_exit", "memory_bytes", b"memory_bytes", "process_id", b"process_id", "restarts", b"restarts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GatewayStatus: _TypeAlias = GatewayStatus  # noqa: Y015
 
 @_typing.final
 class LeaseGrant(_message.Message):

@@ -1,7 +1,8 @@
 """Run the further workers of a machine, and retire those that it no longer needs.
 
-All workers accept from one gateway socket, which they inherit. With SO_REUSEPORT, any other process of the account
-could share the port unnoticed, macOS would not spread the connections, and a busy worker would get as many as an idle.
+All workers accept from the same sockets for the gateway and the critical entrance, which they inherit. With
+SO_REUSEPORT, any other process of the account could share a port unnoticed, macOS would not spread the connections, and
+a busy worker would get as many as an idle.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+from itertools import chain
 
 import psutil
 
@@ -54,7 +56,7 @@ class FurtherWorkers:
         self._cluster = cluster
         self._client = client
         self._roster = load_roster(cluster.data_directory)
-        self._sockets: list[socket.socket] = []
+        self._sockets: dict[str, list[socket.socket]] = {"gateway": [], "critical": []}
         self._started: set[str] = set()
         self._drains: dict[str, DrainMonitor] = {}
         self._refusals: dict[str, str] = {}
@@ -81,19 +83,21 @@ class FurtherWorkers:
             self._roster = roster
 
         # The workers call listen(), so connections are refused until one of them can answer.
-        gateway = worker_endpoints(first, self._cluster.config.masters).get("gateway")
-        if gateway:
-            self._sockets = asyncio.run(listen(*split_address(gateway.bind)))
+        endpoints = worker_endpoints(first, self._cluster.config.masters)
+        for kind in self._sockets.keys() & endpoints.keys():
+            self._sockets[kind] = asyncio.run(listen(*split_address(endpoints[kind].bind)))
 
         first_daemon = self._cluster.process(first.id)
         arguments = first_daemon.arguments
         for worker in [FurtherWorker(first.id, port_offset=0), *roster]:
-            descriptors = [] if worker.is_retiring else [each.fileno() for each in self._sockets]
-            share = MachineShare(first.id, worker.port_offset, worker_count, gateway_descriptors=descriptors)
+            share = MachineShare(first.id, worker.port_offset, worker_count)
+            if not worker.is_retiring:
+                share.gateway_descriptors.extend(each.fileno() for each in self._sockets["gateway"])
+                share.critical_descriptors.extend(each.fileno() for each in self._sockets["critical"])
             daemon = self._cluster.prepare_worker(worker.id)
             daemon.arguments = (*arguments, "--share", share.encode())
             daemon.environment = first_daemon.environment
-            daemon.descriptors = descriptors
+            daemon.descriptors = [*share.gateway_descriptors, *share.critical_descriptors]
 
     def start(self) -> None:
         """Start the workers that have not been started."""
@@ -160,5 +164,5 @@ class FurtherWorkers:
 
         Otherwise callers would wait for a machine that has stopped.
         """
-        for each in self._sockets:
+        for each in chain(*self._sockets.values()):
             each.close()

@@ -16,6 +16,9 @@ def is_on_network(worker: WorkerSettings, masters: Sequence[MasterSettings]) -> 
     """Return whether the worker's gateway would listen beyond loopback, if it had an app."""
     if not worker.gateway_address:
         return False
+    critical = worker.critical_bind or worker.critical_address
+    if critical and not is_loopback(critical):
+        return True
     if worker.gateway_address == AUTOMATIC_ADDRESS and not worker.gateway_bind:
         return not all(is_loopback(master.grpc_address) for master in masters)
     return not is_loopback(worker.gateway_bind or worker.gateway_address)

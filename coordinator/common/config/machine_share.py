@@ -21,11 +21,13 @@ class MachineShare:
 
     first_worker_id: str
     port_offset: int
-    """How far its ports are above those of the first worker, except for the gateway's."""
+    """How far its ports are above those of the first worker, except for the two that they share."""
     worker_count: int
     """How many workers divide the cores and the memory."""
     gateway_descriptors: list[int] = field(default_factory=list)
     """The gateway's bound sockets, which it inherits. Without any, it serves no gateway."""
+    critical_descriptors: list[int] = field(default_factory=list)
+    """The same for the critical entrance."""
 
     def encode(self) -> str:
         """Return the value of the worker's option --share."""

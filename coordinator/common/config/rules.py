@@ -20,7 +20,7 @@ def check_daemons(config: ClusterConfig, report: Report) -> None:
             if config.security.mode == "plaintext" and report.is_valid(path) and not is_loopback(_text(report, path)):
                 risk = f"with {report.describe(path)} gives full access to anyone on the network"
                 report.reject(("security", "mode"), f'{risk}; use "mtls", or loopback addresses only')
-        for kind in ("grpc", "peer", "http", "gateway"):
+        for kind in ("grpc", "peer", "http", "gateway", "critical"):
             path, bind = (*table, f"{kind}_address"), (*table, f"{kind}_bind")
             if not report.values.get(path) or not report.is_valid(path):
                 continue

@@ -295,6 +295,9 @@ class WorkerSettings:
     """Address of /health and /metrics, which are unauthenticated."""
     gateway_address: Annotated[str, OPTIONAL_WORKER_ADDRESS] = AUTOMATIC_ADDRESS
     """Address of the HTTP gateway, served by workers that run an app; "" disables it."""
+    critical_address: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
+    """Address of a shard worker's critical entrance, a second gateway that starts only P0 tasks. If empty, it is the
+    host of the gateway's address. The port is then the gateway's plus 50, or a free one if that is 0."""
     peer_address: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
     """Address at which other workers reach a shard worker, for replication and tasks. If empty, it is the host of the
     gRPC address. The port is then the gRPC port plus 50, or a free one if the gRPC port is 0."""
@@ -304,6 +307,8 @@ class WorkerSettings:
     """Address to listen on, if it differs from http_address."""
     gateway_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
     """Address to listen on, if it differs from gateway_address."""
+    critical_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
+    """Address to listen on, if it differs from critical_address."""
     peer_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
     """Address to listen on, if it differs from peer_address."""
     gateway_tls: bool | None = None

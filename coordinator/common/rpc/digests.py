@@ -44,19 +44,29 @@ class LeaderDigests:
         self._digests: dict[str, bytes] = {}
         self._grant_due_s = math.inf
         self._listeners: set[Callable[[], None]] = set()
+        self.on_change: Callable[[], None] = lambda: None
+        """Called when a digest is about to change. It must not read them at once."""
 
     def announce(self, digests: Mapping[str, bytes], heartbeat_s: float) -> None:
         """Record the digests of a lease grant. The next grant is expected after `heartbeat_s`."""
-        self._digests = dict(digests)
+        announced = dict(digests)
+        if announced != self._digests:
+            self.on_change()
+        self._digests = announced
         self._grant_due_s = asyncio.get_running_loop().time() + heartbeat_s
         for listener in self._listeners:
             listener()
 
     def amend(self, name: str, digest: bytes) -> None:
         """Record a digest that has changed since the last grant."""
+        self.on_change()
         self._digests[name] = digest
         for listener in self._listeners:
             listener()
+
+    def current(self) -> tuple[dict[str, bytes], float]:
+        """Return the arguments with which `announce` gives another process the same state."""
+        return dict(self._digests), self._grant_due_s - asyncio.get_running_loop().time()
 
     def announced(self, name: str) -> bytes:
         """Return the latest digest of the cache `name`, or b"" if there is none."""

@@ -15,7 +15,9 @@ from coordinator.common.config.gateway import check_tls_choice
 from coordinator.common.config.settings import AUTOMATIC_ADDRESS, MasterSettings, WorkerSettings
 from coordinator.common.model.errors import ConfigError
 
-PEER_PORT_OFFSET = 50
+DERIVED_PORT_OFFSET = 50
+DERIVED_FROM = {"peer": "grpc", "critical": "gateway"}
+"""The ports that, by default, are `DERIVED_PORT_OFFSET` above another."""
 DEFAULT_ROUTE_PROBES = ("198.51.100.1:9", "[2001:db8::1]:9")
 """Addresses reserved for documentation, which only a default route matches."""
 
@@ -52,16 +54,20 @@ def check_master(master: MasterSettings, masters: Sequence[MasterSettings]) -> N
 
 
 def worker_endpoints(worker: WorkerSettings, masters: Sequence[MasterSettings]) -> dict[str, WorkerPort]:
-    """Return the endpoints "grpc" and "http", and "gateway" and "peer" if it has them. Raises ConfigError."""
+    """Return the endpoints "grpc" and "http", and any of "gateway", "critical" and "peer". Raises ConfigError."""
     check_tls_choice(worker, masters)
     remote, endpoints, ip_here = _remote_addresses(masters, "grpc"), dict[str, WorkerPort](), ""
-    kinds = ["gateway"] * bool(worker.app and worker.gateway_address) + ["peer"] * (not worker.stateless)
-    for kind in ("grpc", "http", *kinds):
+    kinds = ["grpc", "http"]
+    if worker.app and worker.gateway_address:
+        kinds += ["gateway"] if worker.stateless else ["gateway", "critical"]
+    if not worker.stateless:
+        kinds.append("peer")
+    for kind in kinds:
         address, bind = getattr(worker, f"{kind}_address"), getattr(worker, f"{kind}_bind")
         if not address:
-            grpc = endpoints["grpc"]
-            own = join_address(split_address(grpc.address)[0], split_address(bind)[1]) if bind else ""
-            endpoints[kind] = WorkerPort(bind or _peer_address(grpc.bind), own or _peer_address(grpc.address))
+            base = endpoints[DERIVED_FROM[kind]]
+            own = join_address(split_address(base.address)[0], split_address(bind)[1]) if bind else ""
+            endpoints[kind] = WorkerPort(bind or _derive(kind, base.bind), own or _derive(kind, base.address))
             continue
         if address == AUTOMATIC_ADDRESS and bind:
             address = bind
@@ -81,11 +87,13 @@ def worker_endpoints(worker: WorkerSettings, masters: Sequence[MasterSettings]) 
     return endpoints
 
 
-def _peer_address(grpc_address: str) -> str:
-    host, port = split_address(grpc_address)
-    if port + PEER_PORT_OFFSET > 65_535:
-        raise ConfigError([f"no peer port fits {PEER_PORT_OFFSET} above {grpc_address}; set worker.peer_address"])
-    return join_address(host, port and port + PEER_PORT_OFFSET)
+def _derive(kind: str, base_address: str) -> str:
+    host, port = split_address(base_address)
+    if port + DERIVED_PORT_OFFSET > 65_535:
+        raise ConfigError(
+            [f"no {kind} port fits {DERIVED_PORT_OFFSET} above {base_address}; set worker.{kind}_address"]
+        )
+    return join_address(host, port and port + DERIVED_PORT_OFFSET)
 
 
 def local_address(bound: str) -> str:

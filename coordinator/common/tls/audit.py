@@ -17,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
+from typing import Protocol
 
 from google.protobuf.message import Message
 
@@ -43,14 +44,28 @@ _KIND_OF_ACTION = {
 _NAME_FIELDS = frozenset({"app", "id", "ids", "name", "names", "pool", "role", "tier", "user", "scope", "resource"})
 
 _log = logging.getLogger(__name__)
-_open_logs: list[AuditLog] = []
+
+
+class Receiver(Protocol):
+    """Where a process's records go."""
+
+    def add(self, entry: AuditRecord) -> None: ...
+
+
+receivers: list[Receiver] = []
+"""A daemon has its `AuditLog` here, and its child process something that passes the records on."""
 
 
 def record(caller: str, action: str, outcome: str, details: str = "", peer: str = "") -> None:
     """Add a record to this process's audit log, if it has one. Call it on the event loop, and pass no secrets."""
     details = "".join(filter(str.isprintable, details[:TEXT_LENGTH_MAX]))
-    for log in _open_logs:
-        log.add(AuditRecord(caller=caller, action=action, outcome=outcome, details=details, peer=peer))
+    add(AuditRecord(caller=caller, action=action, outcome=outcome, details=details, peer=peer))
+
+
+def add(entry: AuditRecord) -> None:
+    """Like `record`, for a record that is complete."""
+    for receiver in receivers:
+        receiver.add(entry)
 
 
 def refused(caller: str, action: str, reason: str, peer: str = "") -> None:
@@ -84,12 +99,12 @@ class AuditLog:
 
     def open(self) -> None:
         """Start receiving records."""
-        _open_logs.append(self)
+        receivers.append(self)
 
     async def close(self) -> None:
         """Stop receiving records, and wait briefly for the pending writes. Idempotent."""
-        if self in _open_logs:
-            _open_logs.remove(self)
+        if self in receivers:
+            receivers.remove(self)
             self._end_window()
             self._flush()
             await asyncio.wait([asyncio.wrap_future(self._thread.submit(self._thread.shutdown, False))], timeout=1)

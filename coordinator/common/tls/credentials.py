@@ -86,13 +86,13 @@ class Credentials:
         files = self.files
         # By the time a channel opens, the files may be gone or the working directory may differ.
         self.loaded = LoadedFiles.read(files)
-        self._paths = CertificateFiles(files.ca.absolute(), files.certificate.absolute(), files.key.absolute())
+        self.paths = CertificateFiles(files.ca.absolute(), files.certificate.absolute(), files.key.absolute())
         self.policy = AccessRules()
         self._generation = 0
         self._poll_at_s = time.monotonic() + POLL_S
 
     def __reduce__(self) -> tuple[type[Credentials], tuple[Identity, CertificateFiles]]:
-        return Credentials, (self.identity, self._paths)  # TLS contexts cannot be pickled.
+        return Credentials, (self.identity, self.paths)  # TLS contexts cannot be pickled.
 
     @property
     def expires_ms(self) -> WallMs:
@@ -101,9 +101,9 @@ class Credentials:
 
     def reload(self) -> bool:
         """Load the files if they have changed, and return whether they had. Raises ConfigError if they are unusable."""
-        if tls.read_pem(self._paths) == self.loaded.pem:
+        if tls.read_pem(self.paths) == self.loaded.pem:
             return False
-        loaded = load(self._paths, self.identity.cluster, self.identity.role, self.identity.id).loaded
+        loaded = load(self.paths, self.identity.cluster, self.identity.role, self.identity.id).loaded
         if not is_trusted(loaded.leaf, loaded.bundle):
             raise ConfigError([f"{self.files.certificate}: not signed by a CA in {self.files.ca}; replace both"])
         self.loaded = loaded

@@ -37,6 +37,7 @@ from coordinator.server.telemetry.machines import machine_problems
 ADMISSION_MS = 15_000
 """A worker that has been joining for less than this is no problem."""
 DISK_FULL_PERCENT = 95
+GATEWAY_EXIT_SHOWN_MINUTES = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +116,8 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, inputs: S
     response.progress.extend(_progress(state, inputs.plan))
     response.confinement_gaps.extend(_confinement_gaps(state, inputs))
     response.notes.extend(_block_notes(state, inputs))
+    for name, gateway in _gateways(inputs).items():
+        response.gateways[name].CopyFrom(gateway)
 
 
 def _fill_failures_survived(response: cluster_pb2.GetStatusResponse, state: State, inputs: StatusInputs) -> None:
@@ -152,6 +155,23 @@ def _app_problems(inputs: StatusInputs) -> list[str]:
 def _source_problems(state: State, inputs: StatusInputs) -> list[str]:
     owners = (name for name, node in state.nodes.items() if node.is_serving and not node.is_stateless)
     return sorted({each for name in owners if name in inputs.metrics for each in inputs.metrics[name].source_problems})
+
+
+def _gateways(inputs: StatusInputs) -> dict[str, session_pb2.GatewayStatus]:
+    running = inputs.connected or frozenset()
+    return {name: each.gateway for name, each in inputs.metrics.items() if name in running and each.HasField("gateway")}
+
+
+def _gateway_problems(inputs: StatusInputs) -> list[str]:
+    problems = []
+    for name, gateway in sorted(_gateways(inputs).items()):
+        advice = f"({gateway.last_exit}); see the worker's log"
+        if not gateway.process_id:
+            problems.append(f"the gateway process of {name} is down, and is being replaced {advice}")
+        elif gateway.restarts and inputs.now_ms < gateway.exited_unix_ms + 60_000 * GATEWAY_EXIT_SHOWN_MINUTES:
+            when = f"in the last {GATEWAY_EXIT_SHOWN_MINUTES} minutes"
+            problems.append(f"the gateway process of {name} was replaced {when}, which ended its requests {advice}")
+    return problems
 
 
 def _confinement_gaps(state: State, inputs: StatusInputs) -> list[str]:
@@ -239,6 +259,7 @@ def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str]
         *shortages,
         *(problem.text for problem in inputs.diagnosed if not problem.is_critical),
         *_source_problems(state, inputs),
+        *_gateway_problems(inputs),
         *_master_disk_problems(inputs),
         *_config_problems(inputs.masters),
         *(problem for part in server_parts() for problem in part.problems(state, inputs.now_ms)),

@@ -19,6 +19,7 @@ from coordinator.common.model.errors import InvalidArguments, Overloaded, TaskFa
 from coordinator.common.tls.credentials import open_channel
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
+from tests.support.gateway import gateway_process
 from tests.support.handlers import handlers_of
 from tests.support.waiting import WAIT_S, wait_until
 from tools.benchmarks.abuse.attacks import Targets, costly_arguments, gzip_bomb, post
@@ -41,7 +42,8 @@ def targets(cluster: LocalCluster) -> Targets:
 
 
 def daemons(cluster: LocalCluster) -> list[psutil.Process]:
-    return [psutil.Process(cluster.process(each).process_id) for each in ("m1", "w1")]
+    master, worker = (psutil.Process(cluster.process(each).process_id) for each in ("m1", "w1"))
+    return [master, worker, gateway_process(cluster, "w1")]
 
 
 def cpu_s(cluster: LocalCluster) -> float:

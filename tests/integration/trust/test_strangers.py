@@ -29,6 +29,7 @@ from coordinator.common.runtime.open_files import raise_open_file_limit
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import unique_name
 from tests.support.costly_requests import APP, Request, store_history, worst_requests
+from tests.support.gateway import gateway_process
 from tests.support.servers.programs import require_program
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.debian_package import HAPROXY, NGINX
@@ -128,18 +129,18 @@ class Site:
     """One worker behind a proxy, with TLS between them."""
 
     proxy: Proxy
-    worker_process_id: int
+    gateway_process_id: int
     service_token: str
     attackers_token: str
 
     def memory_bytes(self, name: str) -> int:
-        status = Path(f"/proc/{self.worker_process_id}/status").read_text()
+        status = Path(f"/proc/{self.gateway_process_id}/status").read_text()
         found = re.search(rf"{name}:\s*(\d+) kB", status)
         assert found
         return int(found[1]) << 10
 
     def reset_peak_memory(self) -> None:
-        Path(f"/proc/{self.worker_process_id}/clear_refs").write_text("5")
+        Path(f"/proc/{self.gateway_process_id}/clear_refs").write_text("5")
 
     @contextmanager
     def attacked(self, attack: Attack) -> Iterator[None]:
@@ -201,8 +202,7 @@ def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
             service_token = cluster.client().tokens.create("web")
             attackers_token = mint_user_token(service_token, "eve", ttl_s=3_600)
             store_history(proxy.address, attackers_token)
-            process_id = cluster.process("w1").process_id
-            assert process_id
+            process_id = gateway_process(cluster, "w1").pid
             yield Site(proxy, process_id, service_token=service_token, attackers_token=attackers_token)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from copy import copy
 from pathlib import Path
 from typing import NamedTuple
 
@@ -48,6 +49,14 @@ class LoopUse:
         """The fraction of time for which the event loop computes or is blocked, without its waits for a core."""
         self._times = times
         self._measured_s = now_s
+
+    def beside(self, other: LoopUse) -> LoopUse:
+        """Return the use of two loops that the same work passes: the busier one's shares, and the cores of both."""
+        both = copy(self)
+        both.busy_share = max(self.busy_share, other.busy_share)
+        both.own_share = max(self.own_share, other.own_share)
+        both.cores = self.cores + other.cores
+        return both
 
     def observe(self, times: LoopTimes, now_s: float) -> None:
         """Update the moving averages from a new reading of the cumulative times."""

@@ -32,7 +32,8 @@ class UtilizationMeter:
         # What other programs on the host have taken is not the worker's to use.
         usable_bytes = min(limit_bytes, used_bytes + host.available)
         memory_share = used_bytes / max(1, usable_bytes)
-        utilization = compute_utilization(self._loop, app, cores=self._cores, memory_share=memory_share)
-        own = compute_own_use(self._loop, app, cores=self._cores, memory_share=used_bytes / max(1, limit_bytes))
+        loop = self._loop.beside(app.gateway_loop) if app.gateway_loop else self._loop
+        utilization = compute_utilization(loop, app, cores=self._cores, memory_share=memory_share)
+        own = compute_own_use(loop, app, cores=self._cores, memory_share=used_bytes / max(1, limit_bytes))
         utilization.own.CopyFrom(own)
         return utilization

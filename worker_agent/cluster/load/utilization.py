@@ -55,6 +55,8 @@ class AppLoad(NamedTuple):
     is_stateless: bool = False
     is_settled: bool = False
     """Whether the instance is serving one version of its app, and loading no other."""
+    gateway_loop: LoopUse | None = None
+    """The event loop of the gateway's own process, if it has one. It counts with the worker's loop."""
 
 
 class ReportedUtilization:

@@ -20,6 +20,8 @@ from pathlib import Path
 
 BACKGROUND_NICE = 10
 """A ninth of the normal share of CPU time. At 19 it is a seventieth, and a busy machine stalls a worker for a lease."""
+GATEWAY_NICE = 2
+"""Of a gateway's own process: below the worker's loop and the handlers of P0, and above the other handlers."""
 HANDLER_NICE = 4
 """Of ordinary handler processes: two fifths of the normal share. At 10, other programs on the machine starve them."""
 AUTOGROUP_RETRY_S = 0.1

@@ -103,6 +103,7 @@ class RuntimeChannel(FrameProtocol):
         self._unstarted = 0
         """The number of serving tasks that have not started yet. `serve_at_once` must not overtake them."""
         self._owner: asyncio.Task[Any] | None = None
+        self.on_closed: Callable[[], None] = lambda: None
 
     def call[R](self, request: Request[R], key: int = 0, *, is_interruptible: bool = False) -> asyncio.Future[R]:
         """Call the other end. The future raises CoordinatorError or ChannelClosed.
@@ -143,6 +144,7 @@ class RuntimeChannel(FrameProtocol):
         super().connection_lost(error)
         if not self._closed.done():
             self._closed.set_result(None)
+            self.on_closed()
         for work in self._serving.values():
             work.cancel()
         for _, reply in self._replies.values():

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import math
+import socket
 import ssl
 from collections.abc import Callable, Sequence
 
 from aiohttp import web
 
 from coordinator.client import AsyncClusterClient
+from coordinator.common.config.addresses import join_address
 from coordinator.common.config.sections.sign_in import SignInSettings
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model import Clock
@@ -26,12 +28,11 @@ from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.fleet.tasks.edge.model import ANONYMOUS_HEADER, INSTANCE_HEADER, USER_HEADER
 from worker_agent.cluster.telemetry.unserved import Unserved
-from worker_agent.tasks.executor.executor import Executor
-from worker_agent.tasks.gateway.calls.sockets import CallSockets
 from worker_agent.tasks.gateway.chat_page.routes import ChatPageRoutes
 from worker_agent.tasks.gateway.completions import ChatRoutes
 from worker_agent.tasks.gateway.connections import ConnectionRoutes
 from worker_agent.tasks.gateway.cors import allow_origins
+from worker_agent.tasks.gateway.critical import CriticalRouter
 from worker_agent.tasks.gateway.discovery import announce_issuer
 from worker_agent.tasks.gateway.front_ends.routes import FrontEndRoutes
 from worker_agent.tasks.gateway.mcp.routes import McpRoutes
@@ -43,7 +44,7 @@ from worker_agent.tasks.gateway.secrets import secret_routes
 from worker_agent.tasks.gateway.threads import ThreadRoutes
 from worker_agent.tasks.gateway.usage import count_usage
 from worker_agent.tasks.gateway.watched import serve_watched
-from worker_agent.tasks.gateway.webhooks import WebhookRoutes
+from worker_agent.tasks.gateway.webhooks import WebhookHost, WebhookRoutes
 
 LINGER_S = 3.0
 """How long a stopping gateway keeps listening. The rendered proxy configurations need up to two 1 s probes to react."""
@@ -54,14 +55,19 @@ USER_NUMBERS = 2_000_000_000
 
 
 class Gateway:
-    """One instance's HTTP gateway. `health` returns the worker's verdict: "healthy", "degraded" or "unhealthy"."""
+    """One port of the HTTP API.
+
+    Args:
+        health: Returns the worker's verdict: "healthy", "degraded" or "unhealthy".
+        is_critical: This is the critical entrance, which starts only tasks of the class P0.
+    """
 
     def __init__(
         self,
         settings: WorkerSettings,
         cluster: AsyncClusterClient,
         verifier: TokenVerifier,
-        executor: Executor | None,
+        webhook_host: WebhookHost,
         *,
         credentials: Credentials | None,
         clock: Clock,
@@ -69,16 +75,16 @@ class Gateway:
         sign_in: SignInSettings,
         unserved: Unserved,
         cluster_version: Callable[[], int],
+        is_critical: bool = False,
     ) -> None:
         self._settings = settings
         self._clock = clock
         self._health = health
         self._catalog = cluster.task_router.catalog
         self._tls = _tls_context(credentials) if settings.gateway_tls else None
-        paths = executor.start_webhooks() if executor else []
-        self._routes = TaskRoutes(cluster.task_router, verifier, paths, cluster_version)
+        router = CriticalRouter(cluster.task_router) if is_critical else cluster.task_router
+        self._routes = TaskRoutes(router, verifier, webhook_host.paths, cluster_version)
         self._is_stopping = False
-        self._calls: CallSockets | None = None
         self._probed_at_s = -math.inf
         # Bodies are streamed, so this limits only what is buffered.
         application = web.Application(middlewares=[report_errors], client_max_size=PAYLOAD_INLINE_BYTES_MAX)
@@ -91,7 +97,7 @@ class Gateway:
         threads = ThreadRoutes(self._routes)
         application.add_routes([*threads.table(), *FrontEndRoutes(self._routes, threads).table()])
         application.add_routes(secret_routes(threads))
-        application.add_routes(ConnectionRoutes(cluster.task_router, self._routes).table())
+        application.add_routes(ConnectionRoutes(router, self._routes).table())
         application.add_routes(ChatRoutes(self._routes, clock).table())
         application.add_routes(ChatPageRoutes(self._routes).table())
         application.add_routes(McpRoutes(self._routes, settings.gateway_origins).table())
@@ -99,31 +105,23 @@ class Gateway:
         allow_origins(application, settings.gateway_origins)
         if sign_in.issuer:
             announce_issuer(application, sign_in)
-        if executor:
-            webhooks = WebhookRoutes(
-                paths,
-                pick_process=executor.pick_webhook_process,
-                has_app=lambda: executor.has_app,
-                router=cluster.task_router,
-                tasks=self._routes,
-            )
-            application.middlewares.append(webhooks.route)
-            self._calls = webhooks.calls
+        webhooks = WebhookRoutes(webhook_host, router=router, tasks=self._routes)
+        application.middlewares.append(webhooks.route)
+        self._calls = webhooks.calls
         self.router = application.router
         """The table of routes, apart from the app's webhooks."""
         stop_timeout_s = settings.stop_grace_s + STOP_TIMEOUT_S
         self._listener = HttpListener(application, PUBLIC_PORT, audit.refused, stop_timeout_s, self._tls)
 
-    async def start(self, address: str, inherited: Sequence[int] = ()) -> str:
-        """Start listening and return the bound address. Raises CoordinatorError if it cannot be bound."""
+    async def start(self, sockets: Sequence[socket.socket]) -> None:
+        """Serve bound sockets. Raises CoordinatorError if another process listens at their address."""
+        host, port, *_ = sockets[0].getsockname()
         try:
-            bound = await self._listener.start(address, inherited)
+            await self._listener.serve(sockets)
         except OSError as error:
             raise CoordinatorError(
-                f"gateway address {address} cannot be used ({error.strerror or error}); "
-                "free the port or configure another gateway_address or gateway_bind"
+                f"cannot listen at {join_address(host, port)} ({error.strerror}); free the port"
             ) from None
-        return bound
 
     async def leave(self) -> None:
         """Fail the health check, and let proxies move away."""
@@ -133,8 +131,7 @@ class Gateway:
 
     async def close(self) -> None:
         """Stop listening, and give open requests `stop_grace_s` to finish. Idempotent."""
-        if self._calls:
-            self._calls.hand_over()
+        self._calls.hand_over()
         release = asyncio.get_running_loop().call_later(self._settings.stop_grace_s, self._routes.release_waiters)
         await self._listener.close()
         release.cancel()
@@ -143,7 +140,7 @@ class Gateway:
     def _is_leaving(self) -> bool:
         if self._is_stopping:
             return True
-        instances = self._catalog.current.instances  # The executor keeps the catalog current.
+        instances = self._catalog.current.instances
         own = instances.get(self._settings.id)
         if own is None or not own.is_draining:
             return False

@@ -11,9 +11,10 @@ import asyncio
 import base64
 import logging
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from typing import Protocol
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -21,7 +22,6 @@ from cachetools import TTLCache
 
 from coordinator.api.v1 import task_pb2
 from coordinator.common.model.errors import (
-    ConfigError,
     CoordinatorError,
     Forbidden,
     PayloadTooLarge,
@@ -35,11 +35,9 @@ from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse
 from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.fleet.tasks.model import parse_priority
 from coordinator.fleet.tasks.router import TaskRouter
-from worker_agent.common.protocol.channel import ChannelClosed
 from worker_agent.common.protocol.commands import AdmitCall, AnswerWebhook, RawRequest, RouteWebhook, VerifyWebhook
 from worker_agent.common.protocol.requests import Request
 from worker_agent.common.protocol.webhooks import BODY_BYTES_MAX, NO_CONTENT, AdmittedCall, Reply, Routed
-from worker_agent.tasks.executor.processes.process import HandlerProcess
 from worker_agent.tasks.gateway.calls.sockets import CallSockets
 from worker_agent.tasks.gateway.routes import TaskRoutes
 
@@ -57,23 +55,28 @@ _CREDENTIAL = task_pb2.TaskCredential(is_webhook=True)
 _log = logging.getLogger(__name__)
 
 
-class WebhookRoutes:
-    """Serves the webhooks at `paths`, which a reload changes. `pick_process` returns their handler process."""
+class WebhookHost(Protocol):
+    """What runs the app's webhook code."""
 
-    def __init__(
-        self,
-        paths: Container[str],
-        *,
-        pick_process: Callable[[], Awaitable[HandlerProcess]],
-        has_app: Callable[[], bool],
-        router: TaskRouter,
-        tasks: TaskRoutes,
-    ) -> None:
-        self._paths = paths
+    @property
+    def paths(self) -> Sequence[str]:
+        """The paths of the webhooks. It is always the same list, which a reload changes."""
+
+    @property
+    def has_app(self) -> bool:
+        """Whether some version of the app has been imported."""
+
+    async def call[R](self, command: Request[R]) -> R:
+        """Run a `WebhookCommand`. Raises CoordinatorError."""
+
+
+class WebhookRoutes:
+    """Serves an app's webhooks."""
+
+    def __init__(self, host: WebhookHost, *, router: TaskRouter, tasks: TaskRoutes) -> None:
+        self._host = host
         self._small_checks = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(SMALL_CHECKS_MAX))
         self._large_checks = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(1))
-        self._pick_process = pick_process
-        self._has_app = has_app
         self._router = router.on_behalf_of(lambda: _CREDENTIAL)
         self._tasks = tasks
         self.calls = CallSockets(self._router)
@@ -83,8 +86,8 @@ class WebhookRoutes:
     async def route(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Take the requests for webhooks. It is a middleware because a running application's routes are fixed."""
         path = request.rel_url.path_safe
-        if path not in self._paths:
-            if isinstance(request.match_info.http_exception, web.HTTPNotFound) and not self._has_app():
+        if path not in self._host.paths:
+            if isinstance(request.match_info.http_exception, web.HTTPNotFound) and not self._host.has_app:
                 # It may be one of the app's webhooks, and a sender does not repeat a request that got 404.
                 raise Unreachable("the app is not running; try again")
             return await handler(request)
@@ -192,9 +195,6 @@ class WebhookRoutes:
     async def _call[R](self, command: Request[R]) -> R:
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
-                process = await self._pick_process()
-                return await process.request(command)
-        except ChannelClosed, ConfigError:
-            raise Unreachable("the app's webhook process is not running; try again") from None
+                return await self._host.call(command)
         except TimeoutError:
             raise Unreachable(f"the app's webhook code did not return within {CALL_TIMEOUT_S:g} s") from None

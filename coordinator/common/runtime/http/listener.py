@@ -150,14 +150,15 @@ class HttpListener:
         self._kept_max = 0
         """How many connections may be kept. It is updated with each new connection."""
 
-    async def start(self, address: str, inherited: Sequence[int] = ()) -> str:
-        """Listen at "host:port" and return the bound address. Raises OSError, after which it may be called again.
-
-        Args:
-            inherited: The descriptors of sockets that a parent process has bound to that address.
-        """
+    async def start(self, address: str) -> str:
+        """Listen at "host:port" and return the bound address. Raises OSError, after which it may be called again."""
         host, port = split_address(address)
-        self._sockets = [socket.socket(fileno=each) for each in inherited] or await listen(host, port)
+        await self.serve(await listen(host, port))
+        return join_address(host, self._sockets[0].getsockname()[1])
+
+    async def serve(self, sockets: Sequence[socket.socket]) -> None:
+        """Like `start`, with sockets that are bound already. `close` closes them."""
+        self._sockets = list(sockets)
         try:
             for each in self._sockets:
                 each.setblocking(False)
@@ -188,7 +189,6 @@ class HttpListener:
                     has_exemptions=lambda: self._exemptions > 0,
                 )
             )
-        return join_address(host, self._sockets[0].getsockname()[1])
 
     async def close(self) -> None:
         """Stop listening, give open requests `stop_timeout_s` to finish, and close all connections. Idempotent."""

@@ -11,7 +11,7 @@ import pytest
 from coordinator.common.runtime.http.listener import PUBLIC_PORT
 from coordinator.fleet.tasks.edge.model import BUSY_HEADER
 from tests.support.app_cluster import app_cluster
-from tests.support.gateway import gateway_address
+from tests.support.gateway import gateway_address, gateway_process
 from tests.support.waiting import eventually
 
 pytestmark = [
@@ -32,9 +32,8 @@ async def test_users_who_retry_at_once_cut_off_no_reply(tmp_path: Path) -> None:
         client = cluster.client()
         service = {"Authorization": f"Bearer {client.tokens.create('web', allow_no_user=True)}"}
         crowd = [client.tokens.create(f"u{number}", user=f"u{number}") for number in range(CONNECTIONS_MAX)]
-        worker = psutil.Process(cluster.process("w1").process_id)
         descriptors_max = round(CONNECTIONS_MAX / PUBLIC_PORT.kept_share)
-        worker.rlimit(psutil.RLIMIT_NOFILE, (descriptors_max, descriptors_max))
+        gateway_process(cluster, "w1").rlimit(psutil.RLIMIT_NOFILE, (descriptors_max, descriptors_max))
         url = f"http://{gateway_address(cluster, 'w1')}/v1/tasks"
         shortened_holds = 0
 

@@ -20,7 +20,7 @@ CALLS_REACHED = {"counted_turn": 4_950, "counted_nothing": 2_260}
 """A task may make a tenth more."""
 STARTUP = """
 import sys
-if any(each.endswith("worker-agent") for each in sys.orig_argv):
+if any(each.endswith(("worker-agent", "gateway.process")) for each in sys.orig_argv):
     from tests.support.calls import count_in
     count_in({directory!r})
 """

@@ -46,7 +46,7 @@ from tests.support.costly_requests import (
     send_unread,
     store_history,
 )
-from tests.support.gateway import gateway_address
+from tests.support.gateway import gateway_address, gateway_process
 from tests.support.unpaced import read_charged_s
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.tasks.gateway.routes import KEEPALIVE_S
@@ -67,7 +67,7 @@ TRIES = 3
 GROWTH_BYTES_MAX = 200 << 20
 STARTUP = """
 import sys
-if any(each.endswith("worker-agent") for each in sys.orig_argv):
+if any(each.endswith(("worker-agent", "gateway.process")) for each in sys.orig_argv):
     from tests.support.calls import count_in
     from tests.support.unpaced import count_charges_in
     count_charges_in({directory!r})
@@ -86,7 +86,7 @@ def list_routes() -> list[Route]:
     async def create() -> Gateway:
         services = {name: Mock() for name in ("cluster", "verifier", "credentials", "clock", "health", "unserved")}
         sign_in = Mock(issuer="https://issuer.example.com", audience="https://agent.example.com")
-        return Gateway(WorkerSettings(), executor=None, sign_in=sign_in, cluster_version=lambda: 3, **services)
+        return Gateway(WorkerSettings(), webhook_host=Mock(), sign_in=sign_in, cluster_version=lambda: 3, **services)
 
     table = asyncio.run(create()).router.routes()
     routes = [Route(each.method, each.resource.canonical) for each in table if each.resource and each.method != "HEAD"]
@@ -196,8 +196,7 @@ def _start(directory: Path) -> Iterator[Worker]:
         address = gateway_address(cluster, "w1")
         service_token = cluster.client().tokens.create("web")
         token = mint_user_token(service_token, "eve", allow_schedules=True, ttl_s=3_600)
-        process_id = cluster.process("w1").process_id
-        assert process_id
+        process_id = gateway_process(cluster, "w1").pid
         history = store_history(address, token)
         yield Worker(
             cluster.client(), directory, address, process_id, service_token=service_token, token=token, history=history

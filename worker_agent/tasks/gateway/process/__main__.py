@@ -1,0 +1,22 @@
+"""The gateway's process. Its arguments are inherited descriptors: the channel, the link socket, and the port's."""
+
+import signal
+import sys
+
+from coordinator.common.runtime.heap import without_garbage_collection
+
+
+def main() -> None:
+    """Serve until the worker closes the channel."""
+    # A service manager may signal every process of the worker. Only the worker knows when requests have drained.
+    for name in ("SIGHUP", "SIGINT", "SIGTERM"):
+        signal.signal(getattr(signal, name), signal.SIG_IGN)
+    with without_garbage_collection():
+        from worker_agent.tasks.gateway.process.child import run
+
+    channel, links, *listeners = map(int, sys.argv[1:])
+    run(channel_descriptor=channel, links_descriptor=links, listener_descriptors=listeners)
+
+
+if __name__ == "__main__":
+    main()
