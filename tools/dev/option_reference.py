@@ -32,6 +32,7 @@ MAIN_OPTIONS = {
     "worker.zone": "When workers are in several racks or zones that can fail separately.",
     "worker.grpc_address": "To give a worker a fixed port, as a firewall needs.",
     "worker.gateway_address": "To give HTTP callers a fixed port.",
+    "worker.critical_address": "When the port 50 above the gateway's is taken.",
     "worker.gateway_tls": "Always, unless the gateway listens only on loopback.",
     "worker.gateway_origins": "When your web pages call the gateway directly.",
     "worker.hidden_paths": "When the workers' machines hold secrets that handlers must not read.",

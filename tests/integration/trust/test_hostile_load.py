@@ -106,16 +106,17 @@ def test_nothing_is_decompressed(cluster: LocalCluster, targets: Targets) -> Non
 @pytest.mark.skipif(not hasattr(psutil, "RLIMIT_NOFILE"), reason="needs prlimit")
 def test_idle_connections_do_not_use_up_descriptors(cluster: LocalCluster, targets: Targets) -> None:
     """With more idle connections than the worker has descriptors, a new caller is served."""
-    worker = daemons(cluster)[1]
-    limits = worker.rlimit(psutil.RLIMIT_NOFILE)
+    _, *servers = daemons(cluster)
     with ExitStack() as stack:
-        worker.rlimit(psutil.RLIMIT_NOFILE, (256, limits[1]))
-        stack.callback(worker.rlimit, psutil.RLIMIT_NOFILE, limits)
+        for server in servers:
+            limits = server.rlimit(psutil.RLIMIT_NOFILE)
+            server.rlimit(psutil.RLIMIT_NOFILE, (256, limits[1]))
+            stack.callback(server.rlimit, psutil.RLIMIT_NOFILE, limits)
         for address in (targets.gateway, targets.worker_http) * 300:
             stack.enter_context(connect(address))
         request = post("/v1/tasks/count?user=ann&wait_s=30", b"{}", f"Authorization: Bearer {targets.token}")
         assert status(targets.gateway, request) == 200
-        assert worker.num_fds() < 200
+        assert all(server.num_fds() < 200 for server in servers)
     log = cluster.directory.rglob
     wait_until(lambda: any("too many connections" in each.read_text() for each in log("refusals.jsonl")), "an audit")
 

@@ -33,6 +33,7 @@ WORKER_TIMERS = {
     "Streams._follow_map",
     "InstanceQuotas.keep_renewing",
     "HealthProbes._repeat",
+    "GatewaySupervisor._keep_informed",
     "StallMonitor._tick",
 }
 MASTER_TIMERS = {

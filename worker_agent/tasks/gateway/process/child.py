@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NoReturn, assert_never
 
 from coordinator.client import AsyncClusterClient
-from coordinator.common.model import Monotonic, SystemClock, WallMs
+from coordinator.common.model import Clock, Monotonic, SystemClock, WallMs
 from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.entry_point import new_event_loop
@@ -60,7 +60,7 @@ class _Worker:
 
     def __init__(self, channel: RuntimeChannel, view: WorkerView) -> None:
         self._channel = channel
-        self._local = SystemClock()
+        self._local: Clock = SystemClock()
         self.paths: list[str] = []
         self.update(view)
 
