@@ -39,9 +39,10 @@ def critical_address(cluster: LocalCluster) -> str:
 
 
 @contextmanager
-def caller(cluster: LocalCluster, address: str) -> Iterator[httpx.Client]:
+def caller(cluster: LocalCluster, address: str, user: str = "") -> Iterator[httpx.Client]:
     """Each request has a new connection."""
-    token = cluster.client().tokens.create(uuid4().hex, allow_no_user=True)
+    scope = {"user": user} if user else {"allow_no_user": True}
+    token = cluster.client().tokens.create(uuid4().hex, **scope)
     with httpx.Client(
         base_url=f"http://{address}",
         headers={"Authorization": f"Bearer {token}"},
@@ -86,11 +87,11 @@ def test_p0_also_works_through_the_ordinary_port(cluster: LocalCluster) -> None:
         ("/v1/tasks/chat?user=ann", {"message": "hi"}),
         ("/v1/tasks/urgent?user=ann&priority=P3", {}),
         ("/v1/threads/main/messages?user=ann", {"task": "chat", "text": "hi"}),
-        ("/v1/chat/completions", {"model": "chat", "user": "ann", "messages": [{"role": "user", "content": "hi"}]}),
+        ("/v1/chat/completions", {"model": "chat", "messages": [{"role": "user", "content": "hi"}]}),
     ],
 )
 def test_the_critical_entrance_starts_no_other_class(cluster: LocalCluster, path: str, body: dict) -> None:
-    with caller(cluster, critical_address(cluster)) as http:
+    with caller(cluster, critical_address(cluster), user="ann") as http:
         response = http.post(path, json=body)
     assert response.status_code == 400
     assert "takes only the class P0" in response.text
