@@ -38,6 +38,7 @@ MODULES = {
         *_COMMON,
         "worker_agent.main",
         "worker_agent.daemon.agent",
+        "worker_agent.tasks.owner_parts",
         "worker_agent.tasks.executor.executor",
         "worker_agent.tasks.gateway.ports",
     ),

@@ -6,82 +6,44 @@
                              |---> shards: replicas, stores <-- replication --> other workers
                                      ^---- state service, blobs <-- clients
 
-Calls also go against these arrows: the shards report to the driver, for example. A lambda stands for such a call to a
-part that is built later. None is made before the worker starts.
+data_parts.py builds the launcher, the shards and what serves them.
 """
 
 from __future__ import annotations
 
 import random
 import secrets
-from collections.abc import Callable, Mapping
-from contextlib import AbstractAsyncContextManager, AsyncExitStack
-from dataclasses import dataclass
-from functools import partial
-from typing import Any, Protocol
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING
 
-from coordinator.api.v1.session_pb2 import LaunchReport, NodeMetrics
+from coordinator.api.v1.session_pb2 import NodeMetrics
 from coordinator.api.v1.types_pb2 import Node
 from coordinator.common.discovery.interface import Discovery
-from coordinator.common.model.clock import CLOCK_OFFSET_WARN_S, LEASE_MARGIN
+from coordinator.common.model.clock import CLOCK_OFFSET_WARN_S
 from coordinator.common.rpc.workers import InProcessWorker
-from coordinator.common.runtime.background import run_in_background
 from coordinator.common.runtime.build import build_version
 from coordinator.common.tls.certificates import Role
 from coordinator.features.auth.access.guard import Guard
 from coordinator.features.auth.keys.grants import Grants
-from worker_agent.cluster.blobs.backup import BlobBackups
-from worker_agent.cluster.blobs.bucket import S3Bucket
-from worker_agent.cluster.blobs.collector import BlobCollector, Released
-from worker_agent.cluster.blobs.store import BlobRows
 from worker_agent.cluster.context import ASSIGNMENT_FILE, WorkerContext
-from worker_agent.cluster.cron.launcher import Launcher, LaunchStats
-from worker_agent.cluster.cron.service import LaunchService
-from worker_agent.cluster.cron.task_launch import LaunchTask
 from worker_agent.cluster.registration import Registrar
-from worker_agent.cluster.replication.transport import Replication
 from worker_agent.cluster.session.driver import HeartbeatObserver, SessionDriver
+from worker_agent.cluster.session.empty_hosts import NoLaunches, NoShards
 from worker_agent.cluster.session.interface import SessionTimeouts
 from worker_agent.cluster.session.key_cache import KeyCache
 from worker_agent.cluster.session.machine import WorkerSession
-from worker_agent.cluster.shards.context import replica_settings
-from worker_agent.cluster.shards.host import Shards
-from worker_agent.cluster.shards.upkeep import DiskUpkeep
-from worker_agent.cluster.state.interface import HostedShard
-from worker_agent.cluster.state.service import StateService
-from worker_agent.cluster.state.upkeep import Upkeep
 from worker_agent.common.link.server import LinkServer
 
-STORES_DIRECTORY = "shards"
-
-
-@dataclass(frozen=True, kw_only=True)
-class TaskHooks:
-    """What the cluster's parts need from the side of tasks, which they may not import."""
-
-    launch_task: LaunchTask
-    """Submits the tasks of cron jobs."""
-    check_grant: Callable[[Grants, Any, str], None]
-    """Raises Forbidden unless a request to the State API is covered by the grant of the instance that sent it."""
-    released_holders: Released
-    """Returns which holders of blobs no longer need them."""
-    job_variables: Callable[[], AbstractAsyncContextManager[Mapping[str, str] | None]] | None
-    """Yields the environment of the app's release for a cron job. None if the worker runs no app."""
-
-
-class ShardObserver(Protocol):
-    """What runs on the shards whose primary is this worker."""
-
-    def on_serving(self, shard: HostedShard, is_serving: bool) -> None: ...
-
-    def on_repaired(self, shard: HostedShard) -> None: ...
+if TYPE_CHECKING:
+    from worker_agent.cluster.data_parts import DataParts, ShardObserver, TaskHooks
 
 
 class ClusterParts:
-    """A worker's session, shards, state service, blobs and cron runs. Call `attach` before starting any of them."""
+    """A worker's session, its access control and its data. Call `attach` before starting any of them."""
 
     def __init__(
-        self, context: WorkerContext, discovery: Discovery, hooks: TaskHooks, *, accepted_cluster_id: str
+        self, context: WorkerContext, discovery: Discovery, hooks: TaskHooks | None, *, accepted_cluster_id: str
     ) -> None:
         config = context.config
         masters = context.masters
@@ -101,37 +63,24 @@ class ClusterParts:
         self._keys = KeyCache(masters, context.directory, self._cluster_id)
         self.grants = Grants(self._keys.current, context.cluster_clock, config.tasks.lease_s)
 
-        # Shards, and the state in them.
-        self.shards = self._create_shards(accepted_cluster_id)
-        self.replication = self._create_replication()
-        self.shards.attach(self.replication)
-        check_grant = partial(hooks.check_grant, self.grants)
-        self.state = StateService(self.shards, config.state, self.node.id, context.credentials, check_grant)
-        self.state.core.disk_levels = self.shards.disk_levels
-        self.upkeep = Upkeep(self.shards, self.state.core, config.state)
-        self.disk = DiskUpkeep(self.shards)
+        self.data: DataParts | None = None
+        """None unless the worker holds data."""
+        if hooks is not None:
+            from worker_agent.cluster.data_parts import DataParts
 
-        # Blobs.
-        self.blobs = self._create_blobs()
-        self.state.external = BlobBackups(self.blobs)
-        self._blob_collector = BlobCollector(lambda: self.shards.shards, self.blobs, hooks.released_holders)
-
-        # Cron runs.
-        self.launch_stats = LaunchStats()
-        self.launcher = self._create_launcher(hooks)
-        self.launch_service = LaunchService(self.launcher, self.node.id)
+            self.data = DataParts(context, self.session, self.grants, hooks, accepted_cluster_id=accepted_cluster_id)
+        self._is_draining = False
 
     def attach(
-        self, observer: ShardObserver, *, metrics: Callable[[], NodeMetrics], reporter: HeartbeatObserver
+        self, observer: ShardObserver | None, *, metrics: Callable[[], NodeMetrics], reporter: HeartbeatObserver
     ) -> None:
         """Connect what is built on top of these parts: the shards' observer, and the contents of heartbeats."""
         context = self._context
-        self._observer = observer
         self.driver = SessionDriver(
             session=self.session,
             assignments=self.assignments,
-            shards=self.shards,
-            launcher=self.launcher,
+            shards=self.data.shards if self.data else NoShards(),
+            launcher=self.data.launcher if self.data else NoLaunches(),
             discovery=self.discovery,
             clock=context.cluster_clock,
             assignment_path=context.directory / ASSIGNMENT_FILE,
@@ -141,6 +90,9 @@ class ClusterParts:
             credentials=context.credentials,
             contact=context.contact,
         )
+        if self.data:
+            assert observer is not None
+            self.data.attach(observer, self.driver)
 
     # Starting. Each method leaves on the stack what undoes it.
 
@@ -161,100 +113,56 @@ class ClusterParts:
         context = self._context
         address = context.endpoints["grpc"].advertised(grpc_bound)
         self.node.grpc_address = address
-        if not context.settings.stateless:
-            context.workers.local = InProcessWorker(address, self.state.ask)
+        if self.data and not context.settings.stateless:
+            context.workers.local = InProcessWorker(address, self.data.state.ask)
             context.links.set_own(address, links)
 
     def start_upkeep(self, stack: AsyncExitStack) -> None:
         """Start the periodic work on the shards' rows, files and blobs."""
-        run_in_background(stack, self.upkeep.run(), self.disk.run(), self._blob_collector.run())
+        if self.data:
+            self.data.start_upkeep(stack)
 
     async def start_session(self, stack: AsyncExitStack) -> None:
         """Begin to connect to the leader. The launcher starts first, because the session reports its launches."""
-        await self.launcher.start()
-        stack.push_async_callback(self.launcher.stop)
+        if self.data:
+            await self.data.launcher.start()
+            stack.push_async_callback(self.data.launcher.stop)
         self.driver.start()
         stack.push_async_callback(self.driver.close)
+
+    # Stopping
+
+    async def drain(self, grace_s: float) -> None:
+        """Tell the leader that the worker is stopping, and give the cron runs `grace_s` to finish."""
+        self._is_draining = True
+        if self.data:
+            await self.data.launcher.drain(grace_s)
+
+    async def stop_runs(self) -> None:
+        """Stop the cron runs that remain after `drain`."""
+        if self.data:
+            await self.data.launcher.stop_all()
+
+    # Reports
 
     def fill_metrics(self, metrics: NodeMetrics, now_s: float) -> None:
         """Add these parts' fields to the worker's metrics. `now_s` is the time of the event loop."""
         context = self._context
-        shards = self.shards.shards
-        metrics.write_ms = self.state.core.write_times.mean_ms(now_s)
-        metrics.rejected_per_s = self.state.core.admission.rejected.per_s(now_s)
-        metrics.running_launches = self.launcher.running
-        metrics.is_stopping = self.launcher.is_draining
+        if self.data:
+            self.data.fill_metrics(metrics, now_s)
+        metrics.is_stopping = self._is_draining
         metrics.is_in_maintenance = self.discovery.is_in_maintenance
         metrics.certificate_expires_unix_ms = context.certificate_expires_ms
         metrics.confinement_gaps.extend(context.confinement.gaps)
         metrics.unreachable_peer_ports.update(context.links.unreachable_ports())
         metrics.unreachable_peers.extend(sorted(context.links.broken))
         metrics.relayed_peers.extend(sorted(context.relays.detours))
-        metrics.unwritable_shards = sum(bool(shard.problem) for shard in shards)
-        metrics.disk_level = self.disk.level if shards else 0
         skew_ms = context.cluster_clock.skew_ms
         if abs(skew_ms) > 1000 * CLOCK_OFFSET_WARN_S:
             metrics.clock_skew_ms = skew_ms
 
-    # Building
-
     def _cluster_id(self) -> str:
         return self.session.cluster_id
-
-    def _create_shards(self, accepted_cluster_id: str) -> Shards:
-        context = self._context
-        return Shards(
-            self.node.id,
-            context.directory / STORES_DIRECTORY,
-            context.clock,
-            settings=context.config.state,
-            replica_settings=replica_settings(context.config),
-            has_session_lease=self.session.has_lease,
-            report=lambda report: self.driver.report_replica(report),
-            on_serving=lambda shard, is_serving: self._observer.on_serving(shard, is_serving),
-            on_repaired=lambda shard: self._observer.on_repaired(shard),
-            on_successor=lambda address: self.state.expect(address),
-            restored_cluster_id=accepted_cluster_id,
-            slowdown=self.session.lateness.slowdown,
-        )
-
-    def _create_replication(self) -> Replication:
-        return Replication(
-            self.node.id,
-            self._context.config.name,
-            self._context.links,
-            on_connected=self.shards.on_connected,
-            on_lost=self.shards.on_lost,
-            on_message=self.shards.on_message,
-        )
-
-    def _create_blobs(self) -> BlobRows:
-        context = self._context
-        settings = context.config.blobs
-        bucket = None
-        if settings.url != "embedded" and not context.settings.stateless:
-            bucket = S3Bucket(settings.url, self._cluster_id)
-        return BlobRows(self.state.core, bucket, settings, context.cluster_clock)
-
-    def _create_launcher(self, hooks: TaskHooks) -> Launcher:
-        context = self._context
-        return Launcher(
-            context.directory,
-            context.settings,
-            self.node.id,
-            clock=context.clock,
-            on_report=self._on_launch_report,
-            has_lease=lambda: self.session.has_lease(context.clock.monotonic()),
-            # Use half of the leader's lease margin. The other half covers the kill and clock drift.
-            lease_grace_s=0.5 * context.config.session.session_lease_s * (LEASE_MARGIN - 1.0),
-            launch_task=hooks.launch_task,
-            confinement=context.confinement,
-            app_variables=hooks.job_variables,
-        )
-
-    def _on_launch_report(self, report: LaunchReport) -> None:
-        self.launch_stats.count(report)
-        self.driver.report_launch(report)
 
 
 def _describe_node(context: WorkerContext) -> Node:

@@ -23,6 +23,7 @@ from worker_agent.common.link.relay import Relays
 from worker_agent.common.process.confinement.plan import Confinement
 
 ASSIGNMENT_FILE = "assignment.bin"
+STORES_DIRECTORY = "shards"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,6 +36,8 @@ class WorkerContext:
     """Set if this is one of several workers that `clusterctl serve` runs on a machine."""
     endpoints: dict[str, WorkerPort]
     directory: Path
+    holds_data: bool
+    """False if the worker can have no shards or cron runs, and so does not load the code for them."""
     stored: Stored | None
     """The assignment that was on the disk at the start."""
     assignments: AssignmentTracker

@@ -21,8 +21,9 @@ if TYPE_CHECKING:  # This module is imported before the app begins to load.
     from coordinator.common.metrics.buckets import Observations
     from coordinator.common.metrics.samples import Sample
     from coordinator.features.auth.tokens.model import Token
-    from worker_agent.cluster.assembly import ClusterParts, ShardObserver, TaskHooks
+    from worker_agent.cluster.assembly import ClusterParts
     from worker_agent.cluster.context import WorkerContext
+    from worker_agent.cluster.data_parts import ShardObserver, TaskHooks
     from worker_agent.cluster.load.sampler import LoadSampler
     from worker_agent.cluster.load.utilization import AppLoad
     from worker_agent.cluster.telemetry.probes import Application
@@ -49,8 +50,8 @@ class OpenTaskLayer(Protocol):
 class TaskLayer(Protocol):
     """The layer while the app loads. The daemon calls these methods in order."""
 
-    async def prepare(self) -> TaskHooks:
-        """Import the rest of the layer, and return what the cluster's parts need from it."""
+    async def prepare(self) -> TaskHooks | None:
+        """Import the rest of the layer. Return what the parts with data need from it, if the worker holds any."""
 
     def assemble(self, cluster: ClusterParts) -> TaskLayerParts:
         """Build the layer's parts on the cluster's."""
@@ -65,8 +66,9 @@ class TaskTelemetry:
 
     recorded: RecordedMetrics
     latencies: Sequence[Observations]
-    dispatcher: Dispatcher
-    collector: Collector
+    dispatcher: Dispatcher | None
+    collector: Collector | None
+    """Like `dispatcher`, None unless the worker holds data."""
     app_load: Callable[[], AppLoad]
     application: Application | None
     """None if the worker runs no app."""
@@ -87,7 +89,7 @@ class TaskLayerParts(Protocol):
     telemetry: TaskTelemetry
 
     @property
-    def shard_observer(self) -> ShardObserver:
+    def shard_observer(self) -> ShardObserver | None:
         """What runs on the shards whose primary is this worker."""
 
     def add_services(self, registrar: Any) -> list[str]:

@@ -11,15 +11,18 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import AsyncExitStack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.discovery import Discovery, make_discovery
-from worker_agent.cluster.assembly import ClusterParts, TaskHooks
+from worker_agent.cluster.assembly import ClusterParts
 from worker_agent.cluster.session.interface import End
 from worker_agent.daemon.foundation import Foundation
 from worker_agent.daemon.monitoring import Monitoring
 from worker_agent.daemon.server import WorkerServer
+
+if TYPE_CHECKING:
+    from worker_agent.cluster.data_parts import TaskHooks
 
 HANDOFF_TIMEOUT_S = 1.0
 """How long shutdown waits for primaries to finish their in-flight writes."""
@@ -50,7 +53,7 @@ class WorkerAgent:
         self,
         foundation: Foundation,
         discovery: Discovery,
-        hooks: TaskHooks,
+        hooks: TaskHooks | None,
         *,
         accepted_cluster_id: str,
         ready: asyncio.Event,
@@ -126,25 +129,30 @@ class WorkerAgent:
         """Finish or hand over the work, and say Goodbye to the leader."""
         _log.info("stopping: %s", self._stop_reason)
         await self._server.mark_not_serving()
-        launcher = self._cluster.launcher
-        await asyncio.gather(launcher.drain(self._step_grace_s), self._tasks.drain(self._step_grace_s))
+        cluster = self._cluster
+        await asyncio.gather(cluster.drain(self._step_grace_s), self._tasks.drain(self._step_grace_s))
         # Stop the remaining runs before sending Goodbye, which allows the leader to restart them elsewhere.
-        await asyncio.gather(launcher.stop_all(), self._tasks.close_gateway(self._step_grace_s))
-        await self._cluster.shards.hand_off(HANDOFF_TIMEOUT_S)
-        self._cluster.driver.stop(self._stop_reason)
+        await asyncio.gather(cluster.stop_runs(), self._tasks.close_gateway(self._step_grace_s))
+        if cluster.data:
+            await cluster.data.shards.hand_off(HANDOFF_TIMEOUT_S)
+        cluster.driver.stop(self._stop_reason)
 
     async def _start_services(self, stack: AsyncExitStack) -> str:
         """Open the gRPC and peer ports, and return the bound gRPC address."""
         grpc_bound = await self._server.start()
         self._cluster.advertise(grpc_bound, self._server.links)
+        data = self._cluster.data
+        if data is None:
+            stack.push_async_callback(self._server.stop)
+            return grpc_bound
         closing_order = (
-            self._cluster.state.close,
+            data.state.close,
             self._tasks.close_owners,
-            self._cluster.shards.close,
-            self._cluster.replication.close,
+            data.shards.close,
+            data.replication.close,
             self._server.stop,
             self._tasks.close_services,
-            self._cluster.state.close,  # Again, because calls can be forwarded until the server has stopped.
+            data.state.close,  # Again, because calls can be forwarded until the server has stopped.
         )
         for close in reversed(closing_order):
             stack.push_async_callback(close)

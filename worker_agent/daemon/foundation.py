@@ -26,8 +26,8 @@ from coordinator.common.runtime.files import read_if_exists
 from coordinator.common.runtime.lock import DirectoryLock
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.tls import certificates
-from coordinator.common.tls.credentials import daemon_credentials
-from worker_agent.cluster.context import ASSIGNMENT_FILE, WorkerContext, find_shard_workers
+from coordinator.common.tls.credentials import Credentials, daemon_credentials
+from worker_agent.cluster.context import ASSIGNMENT_FILE, STORES_DIRECTORY, WorkerContext, find_shard_workers
 from worker_agent.cluster.session.assignments import AssignmentTracker, Stored, decode
 from worker_agent.cluster.session.cluster_clock import ClusterClock
 from worker_agent.cluster.session.contact import LeaderContact
@@ -125,6 +125,7 @@ async def _open_context(
         share=share,
         endpoints=endpoints,
         directory=directory,
+        holds_data=await in_thread(_may_hold_data, directory, credentials),
         stored=stored,
         assignments=AssignmentTracker(stored, config.state.min_in_sync),
         credentials=credentials,
@@ -139,6 +140,16 @@ async def _open_context(
         relays=relays,
     )
     return context, client
+
+
+def _may_hold_data(directory: Path, credentials: Credentials | None) -> bool:
+    """Return False for an instance that has never been a shard worker.
+
+    The masters refuse an instance's certificate from a worker that holds shards. `--stateless` alone promises less:
+    such a worker may still have shards to hand off. The copies that a drained worker retains must stay erasable.
+    """
+    is_instance = credentials is not None and credentials.identity.role is certificates.Role.INSTANCE
+    return not is_instance or (directory / STORES_DIRECTORY).exists()
 
 
 def _read_assignment(path: Path) -> Stored | None:

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from coordinator.api.v1.session_pb2 import NodeMetrics
 from coordinator.client import AsyncClusterClient
@@ -19,7 +19,7 @@ from coordinator.common.runtime.http.server import HttpServer
 from coordinator.common.runtime.ticks import Activity
 from coordinator.common.tls import audit
 from worker_agent.cluster.assembly import ClusterParts
-from worker_agent.cluster.context import WorkerContext, find_shard_workers
+from worker_agent.cluster.context import STORES_DIRECTORY, WorkerContext, find_shard_workers
 from worker_agent.cluster.load.sampler import LoadSampler
 from worker_agent.cluster.load.shard_rates import ShardRates
 from worker_agent.cluster.task_layer import TaskTelemetry
@@ -36,6 +36,9 @@ from worker_agent.cluster.telemetry.reporter import MetricsReporter
 from worker_agent.cluster.telemetry.speed import SpeedProbes
 from worker_agent.daemon.readiness import Readiness
 from worker_agent.daemon.server import WorkerServer
+
+if TYPE_CHECKING:
+    from worker_agent.cluster.data_parts import DataParts
 
 STATS_INTERVAL_S = 2.0
 """Interval between shard statistics reports to the leader. An idle worker reports less often."""
@@ -79,12 +82,12 @@ class Monitoring:
             tasks.recorded,
             dispatcher=tasks.dispatcher,
             certificate_expires_ms=lambda: context.certificate_expires_ms,
-            users_near_limit=lambda: cluster.upkeep.users_near_limit,
+            users_near_limit=lambda: cluster.data.upkeep.users_near_limit if cluster.data else 0,
             histograms=self._histograms,
         )
         self.sampler = LoadSampler(self.reporter, tasks.app_load)
         self._speed = SpeedProbes(
-            cluster.shards.directory,
+            context.directory / STORES_DIRECTORY,
             context.links,
             self._activity,
             slow_s=context.config.state.slow_replica_s,
@@ -110,7 +113,8 @@ class Monitoring:
         run_in_background(stack, self._readiness.run())
         registry = make_registry(self._status)
         registry.register(ConsulCollector(self._cluster.discovery))
-        registry.register(self._tasks.collector)
+        if self._tasks.collector is not None:
+            registry.register(self._tasks.collector)
         registry.register(self._histograms)
         parts = health_parts(self._status) | {"ready": self._readiness.respond}
         endpoint = self._context.endpoints["http"]
@@ -127,7 +131,9 @@ class Monitoring:
     def start_sampling(self, stack: AsyncExitStack) -> None:
         """Measure the load, the shards and the resources periodically."""
         context = self._context
-        run_in_background(stack, self.sampler.run(self._activity, context.heartbeat_s), self._report_shard_stats())
+        run_in_background(stack, self.sampler.run(self._activity, context.heartbeat_s))
+        if self._cluster.data:
+            run_in_background(stack, self._report_shard_stats(self._cluster.data))
         resources = self.reporter.run(
             context.directory,
             context.config.monitoring.interval_s,
@@ -147,7 +153,8 @@ class Monitoring:
     def on_heartbeat(self) -> NodeMetrics:
         """Return the metrics for a heartbeat, and pass the worker's health on to its executor."""
         status = self._status()
-        writes = sum(shard.last_sequence for shard in self._cluster.shards.shards)
+        data = self._cluster.data
+        writes = sum(shard.last_sequence for shard in data.shards.shards) if data else 0
         progress = status.sessions_opened, status.generation, writes
         if progress != self._progress or status.metrics.running_tasks or status.metrics.running_launches:
             self._progress = progress
@@ -167,19 +174,16 @@ class Monitoring:
         _, document = self._health()
         return str(document["status"])
 
-    async def _report_shard_stats(self) -> None:
+    async def _report_shard_stats(self, data: DataParts) -> None:
         """Report shard statistics to the leader periodically."""
-        cluster = self._cluster
         loop = asyncio.get_running_loop()
-        rates = ShardRates(
-            cluster.state.core.operations, lambda place: cluster.shards.locate(place).shard_id, loop.time()
-        )
+        rates = ShardRates(data.state.core.operations, lambda place: data.shards.locate(place).shard_id, loop.time())
         while True:
             await self._activity.next_tick(self._context.slowdown * STATS_INTERVAL_S)
-            report = cluster.upkeep.add_to(await cluster.shards.stats())
+            report = data.upkeep.add_to(await data.shards.stats())
             self._tasks.fill_shard_stats(report)
             rates.add_to(report, loop.time())
-            cluster.driver.report_stats(report)
+            self._cluster.driver.report_stats(report)
             if report.copies or any(stats.copy_rows for stats in report.shards):
                 self._activity.note()
 
@@ -187,7 +191,7 @@ class Monitoring:
         """Return the addresses of the workers that share a shard with this one, or of all while it is out."""
         if self._cluster.session.is_slow:
             return await find_shard_workers(self._context.state_calls, self._context.heartbeat_s)
-        return self._cluster.replication.open_addresses()
+        return self._cluster.data.replication.open_addresses() if self._cluster.data else ()
 
     def _health(self) -> tuple[int, dict[str, Any]]:
         status = replace(self._status(), tasks_waiting=self._tasks.tasks_waiting(), resources=self.reporter.resources)
@@ -205,8 +209,7 @@ class Monitoring:
 
     def _status(self) -> WorkerStatus:
         cluster = self._cluster
-        shards = cluster.shards.shards
-        return WorkerStatus(
+        status = WorkerStatus(
             worker_id=cluster.node.id,
             zone=cluster.node.zone,
             version=cluster.node.version,
@@ -216,23 +219,31 @@ class Monitoring:
             sessions_opened=cluster.driver.sessions_opened,
             generation=cluster.assignments.generation,
             metrics=self._node_metrics(),
-            queue_depth=cluster.launcher.waiting,
-            output_bytes=cluster.launcher.outputs.stored_bytes,
-            reports_pending=len(cluster.launcher.pending_reports()),
             jobs_owned=cluster.assignments.jobs_owned,
             jobs_standing_by=cluster.assignments.jobs_standing_by,
-            jobs_failing=frozenset(cluster.launch_stats.failing),
             replicas_by_role=Counter(view.role for view in cluster.assignments.views),
-            shards_by_state=Counter(shard.state for shard in shards),
-            launches_by_outcome=cluster.launch_stats.by_outcome,
-            handoffs=cluster.shards.handoffs,
-            scrub=cluster.shards.scrub_stats,
-            scrub_age_s=cluster.shards.scrub_age_s,
-            corrupt_shards=sum(bool(shard.integrity.corruption) for shard in shards),
-            write_problem=next((f"shard {each.shard_id}: {each.problem}" for each in shards if each.problem), ""),
             storage_problem=cluster.driver.storage_problem,
             is_stopping=self._is_stopping(),
             checks=self._probes.checks if self._probes else {},
             dependencies=self._probes.dependencies if self._probes else {},
             executor_problem=self._tasks.app_problem(),
         )
+        return _with_data(status, cluster.data) if cluster.data else status
+
+
+def _with_data(status: WorkerStatus, data: DataParts) -> WorkerStatus:
+    shards = data.shards.shards
+    return replace(
+        status,
+        queue_depth=data.launcher.waiting,
+        output_bytes=data.launcher.outputs.stored_bytes,
+        reports_pending=len(data.launcher.pending_reports()),
+        jobs_failing=frozenset(data.launch_stats.failing),
+        launches_by_outcome=data.launch_stats.by_outcome,
+        shards_by_state=Counter(shard.state for shard in shards),
+        handoffs=data.shards.handoffs,
+        scrub=data.shards.scrub_stats,
+        scrub_age_s=data.shards.scrub_age_s,
+        corrupt_shards=sum(bool(shard.integrity.corruption) for shard in shards),
+        write_problem=next((f"shard {each.shard_id}: {each.problem}" for each in shards if each.problem), ""),
+    )

@@ -29,7 +29,7 @@ from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.channels import server_options
 from coordinator.common.runtime.grpc.errors import ErrorInterceptor
-from coordinator.common.runtime.grpc.handlers import Continuation, generic_handlers_only, wrap_handler
+from coordinator.common.runtime.grpc.handlers import Continuation, generic_handlers_only, placeholder, wrap_handler
 from coordinator.common.tls.credentials import add_port
 from coordinator.features.auth.access.guard import SERVICE_NAME
 from worker_agent.cluster.assembly import ClusterParts
@@ -58,12 +58,16 @@ class WorkerServer:
         self._services: list[grpc.GenericRpcHandler] = []
         self._authorization = guard.interceptor
         registrar = generic_handlers_only(self._server, self._services)
-        state_pb2_grpc.add_StateServiceServicer_to_server(cluster.state, registrar)
+        data = cluster.data
+        state = data.state if data else placeholder(state_pb2_grpc.StateServiceServicer)
+        replication = data.replication if data else placeholder(replication_pb2_grpc.ReplicationServiceServicer)
+        launches = data.launch_service if data else placeholder(launch_pb2_grpc.LaunchServiceServicer)
+        state_pb2_grpc.add_StateServiceServicer_to_server(state, registrar)
         replication_pb2_grpc.add_ReplicationServiceServicer_to_server(
-            cluster.replication, generic_handlers_only(None, self._services)
+            replication, generic_handlers_only(None, self._services)
         )
         link_pb2_grpc.add_LinkServiceServicer_to_server(self.links, registrar)
-        launch_pb2_grpc.add_LaunchServiceServicer_to_server(cluster.launch_service, registrar)
+        launch_pb2_grpc.add_LaunchServiceServicer_to_server(launches, registrar)
         names = tasks.add_services(registrar)
         access_pb2_grpc.add_DaemonAccessServiceServicer_to_server(guard, registrar)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)

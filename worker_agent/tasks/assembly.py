@@ -3,7 +3,7 @@
     clients, gateway --> task service --> intake --> owners, dispatcher --> shards
                                                         |<--> executor --> handler processes        with --app
 
-The executor already exists, because foundation.py has begun to load the app.
+The executor already exists, because foundation.py has begun to load the app. owner_parts.py builds the owners.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from coordinator.api.v1 import (
@@ -33,12 +32,11 @@ from coordinator.api.v1 import (
 from coordinator.api.v1.session_pb2 import NodeMetrics
 from coordinator.apps.deployments.storage import ArchiveStorage
 from coordinator.client import AsyncClusterClient
-from coordinator.common.model.errors import ConfigError
+from coordinator.common.metrics.samples import Sample
 from coordinator.common.runtime.background import run_in_background
+from coordinator.common.runtime.grpc.handlers import placeholder
 from coordinator.common.runtime.threads import in_thread
-from coordinator.fleet.tasks.schemas import check_validator
-from worker_agent.cluster.assembly import ClusterParts, TaskHooks
-from worker_agent.cluster.blobs.service import BlobService
+from worker_agent.cluster.assembly import ClusterParts
 from worker_agent.cluster.context import WorkerContext
 from worker_agent.cluster.load.sampler import LoadSampler
 from worker_agent.cluster.load.utilization import AppLoad
@@ -48,46 +46,17 @@ from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.common.process.confinement.plan import app_directory
 from worker_agent.common.process.stop_barrier import StopBarrier, wait_for_instances
 from worker_agent.common.protocol.settings import SdkSettings
-from worker_agent.tasks.cron_launches import launch_task
-from worker_agent.tasks.jobless_loops import JoblessLoops
-from worker_agent.tasks.owner.host import Owners
-from worker_agent.tasks.owner.retention import released_holders
-from worker_agent.tasks.quotas.service import QuotaService
 from worker_agent.tasks.releases.mirror import ReleaseMirror
 from worker_agent.tasks.releases.store import ReleaseStore
 from worker_agent.tasks.rpc.app import AppService
 from worker_agent.tasks.rpc.authentication import Authentication
-from worker_agent.tasks.rpc.callers import Callers, check_user_access
-from worker_agent.tasks.rpc.deliveries import Deliveries
-from worker_agent.tasks.rpc.intake import Intake
-from worker_agent.tasks.rpc.schedules import ScheduleService
-from worker_agent.tasks.rpc.service import TaskService
-from worker_agent.tasks.sources.host import Sources
-from worker_agent.tasks.state_access import check_access
-from worker_agent.tasks.users.service import UserService
+from worker_agent.tasks.users.caches import InstanceUserService, UserCaches
 
-if TYPE_CHECKING:  # A worker without an app or without a gateway does not load these.
+if TYPE_CHECKING:  # A worker without data, without an app or without a gateway does not load these.
+    from worker_agent.cluster.data_parts import ShardObserver
     from worker_agent.tasks.executor.executor import Executor
     from worker_agent.tasks.gateway.ports import HttpPorts
-
-
-def create_task_hooks(client: AsyncClusterClient, executor: Executor | None) -> TaskHooks:
-    """Return what the cluster's parts need to know about tasks."""
-    return TaskHooks(
-        launch_task=partial(launch_task, client.tasks, client.task_router),
-        check_grant=check_access,
-        released_holders=partial(released_holders, client.task_router.statuses),
-        job_variables=executor.releases.job_variables if executor else None,
-    )
-
-
-def _find_missing_extra() -> str:
-    """Return why this worker cannot accept tasks, or "". That is no problem until the cluster has an app."""
-    try:
-        check_validator()
-    except ConfigError as error:
-        return str(error)
-    return ""
+    from worker_agent.tasks.owner_parts import OwnerParts
 
 
 class TaskParts:
@@ -104,57 +73,33 @@ class TaskParts:
         archives: ArchiveStorage,
     ) -> None:
         config = context.config
-        router = client.task_router
-        core = cluster.state.core
         self._context = context
         self._client = client
         self._node = cluster.node
         self._releases = releases
         self.executor = executor
         self.unserved = Unserved()
-        self._missing_extra = _find_missing_extra()
 
         # Who is calling.
         self._authentication = Authentication(config.sign_in, client, context.clock)
         self.tokens = self._authentication.tokens
-        callers = Callers(self.tokens, cluster.grants, router.catalog, config.tasks)
 
-        # The owners, and the ways in which tasks reach them.
-        self.owners = Owners(
-            self._node.id,
-            config,
-            shards=cluster.shards,
-            core=core,
-            catalog=router.catalog,
-            quotas=client.quotas.policy_cache,
-            grants=cluster.grants,
-            clock=context.cluster_clock,
-            cluster_version=context.cluster_version,
-        )
-        deliveries = Deliveries(client.internal.send_state, context.cluster_clock)
-        self.intake = Intake(self.owners, router, callers, client.quotas, deliveries, config.tasks)
-        self.owners.start(self.intake)
-        self._sources = Sources(config.tasks.sources, cluster.shards, router)
-        self._jobless_loops = JoblessLoops(cluster.shards, lambda: router.catalog.current)
+        # The owners and the gRPC services.
+        sdk = SdkSettings.from_config(config, app_directory(config, self._node.id))
+        self._user_caches = UserCaches(sdk, executor.forget if executor else None)
+        self._owning: OwnerParts | None = None
+        if cluster.data:
+            from worker_agent.tasks.owner_parts import OwnerParts
 
-        # The gRPC services.
-        self.task_service = TaskService(self.owners, router, callers, self.intake, self._weight_of, self.unserved)
-        self.quota_service = QuotaService(
-            cluster.shards, client.quotas, context.cluster_clock, cluster.grants, context.cluster_version
-        )
-        self.schedule_service = ScheduleService(
-            self.owners, core.send, router, callers, arguments=self.intake.arguments
-        )
-        self.blob_service = BlobService(cluster.blobs, callers.identify, partial(check_user_access, self.owners))
-        self.user_service = UserService(
-            core,
-            cluster.blobs,
-            self.owners,
-            disk=cluster.disk,
-            sdk=SdkSettings.from_config(config, app_directory(config, self._node.id)),
-            forget=executor.forget if executor else None,
-            has_issuer=bool(config.sign_in.issuer),
-        )
+            self._owning = OwnerParts(
+                context,
+                cluster.data,
+                client=client,
+                grants=cluster.grants,
+                tokens=self.tokens,
+                unserved=self.unserved,
+                user_caches=self._user_caches,
+            )
         self.app_service = AppService(executor, self._node.id, store=releases, storage=archives)
 
         # What only some workers start.
@@ -167,35 +112,44 @@ class TaskParts:
     def _create_telemetry(self) -> TaskTelemetry:
         executor = self.executor
         recorded = executor.recorded if executor else RecordedMetrics(self._context.clock.monotonic())
+        owning = self._owning
+        owners = owning.owners if owning else None
         return TaskTelemetry(
             recorded=recorded,
-            latencies=(recorded.observations, self.owners.metrics.observations),
-            dispatcher=self.owners,
-            collector=self.owners.metrics,
+            latencies=(recorded.observations, owners.metrics.observations) if owners else (recorded.observations,),
+            dispatcher=owners,
+            collector=owners.metrics if owners else None,
             app_load=self._app_load,
             application=executor,
             app_problem=lambda: executor.problem if executor else "",
-            tasks_waiting=lambda: self.owners.waiting,
-            measure_budgets=self.quota_service.measure_budgets,
+            tasks_waiting=lambda: owners.waiting if owners else 0,
+            measure_budgets=self._measure_budgets,
             expiring_tokens=self.tokens.expiring,
             fill_metrics=self._fill_metrics,
             on_heartbeat=self._on_heartbeat,
-            fill_shard_stats=self._jobless_loops.add_to,
+            fill_shard_stats=owning.jobless_loops.add_to if owning else lambda _: None,
         )
 
     @property
-    def shard_observer(self) -> Owners:
+    def shard_observer(self) -> ShardObserver | None:
         """What runs on the shards whose primary is this worker."""
-        return self.owners
+        return self._owning.owners if self._owning else None
 
     def add_services(self, registrar: Any) -> list[str]:
         """Add the gRPC services to a server, and return their full names."""
-        task_pb2_grpc.add_TaskServiceServicer_to_server(self.task_service, registrar)
-        dispatch_pb2_grpc.add_DispatchServiceServicer_to_server(self.task_service, registrar)
-        quota_pb2_grpc.add_QuotaServiceServicer_to_server(self.quota_service, registrar)
-        schedule_pb2_grpc.add_ScheduleServiceServicer_to_server(self.schedule_service, registrar)
-        blob_pb2_grpc.add_BlobServiceServicer_to_server(self.blob_service, registrar)
-        user_pb2_grpc.add_UserServiceServicer_to_server(self.user_service, registrar)
+        owning = self._owning
+        tasks = owning.task_service if owning else placeholder(task_pb2_grpc.TaskServiceServicer)
+        dispatch = owning.task_service if owning else placeholder(dispatch_pb2_grpc.DispatchServiceServicer)
+        quotas = owning.quota_service if owning else placeholder(quota_pb2_grpc.QuotaServiceServicer)
+        schedules = owning.schedule_service if owning else placeholder(schedule_pb2_grpc.ScheduleServiceServicer)
+        blobs = owning.blob_service if owning else placeholder(blob_pb2_grpc.BlobServiceServicer)
+        users = owning.user_service if owning else InstanceUserService(self._user_caches)  # type: ignore[abstract]
+        task_pb2_grpc.add_TaskServiceServicer_to_server(tasks, registrar)
+        dispatch_pb2_grpc.add_DispatchServiceServicer_to_server(dispatch, registrar)
+        quota_pb2_grpc.add_QuotaServiceServicer_to_server(quotas, registrar)
+        schedule_pb2_grpc.add_ScheduleServiceServicer_to_server(schedules, registrar)
+        blob_pb2_grpc.add_BlobServiceServicer_to_server(blobs, registrar)
+        user_pb2_grpc.add_UserServiceServicer_to_server(users, registrar)
         app_pb2_grpc.add_AppServiceServicer_to_server(self.app_service, registrar)
         # The masters serve the other service of quota.proto.
         names = [quota_pb2.DESCRIPTOR.services_by_name["QuotaService"].full_name]
@@ -223,7 +177,8 @@ class TaskParts:
 
     def start_upkeep(self, stack: AsyncExitStack) -> None:
         """Read the message brokers, look for loops without a job, and keep copies of the releases beside shards."""
-        run_in_background(stack, self._sources.run(), self._jobless_loops.run())
+        if self._owning:
+            self._owning.start_upkeep(stack)
         if not self._context.settings.stateless:
             mirror = ReleaseMirror(self._releases, self._context.masters, self._client.task_router.catalog)
             run_in_background(stack, mirror.run())
@@ -279,14 +234,16 @@ class TaskParts:
 
     async def close_owners(self) -> None:
         """Stop what writes to the shards, before those close."""
-        try:
-            await self.owners.close()
-        finally:
-            await self.intake.arguments.close()
+        if self._owning:
+            await self._owning.close_owners()
 
     async def close_services(self) -> None:
         """Release what the gRPC services hold, once the server has stopped."""
-        await self.quota_service.close()
+        if self._owning:
+            await self._owning.quota_service.close()
+
+    async def _measure_budgets(self) -> Sample:
+        return await self._owning.quota_service.measure_budgets() if self._owning else Sample()
 
     def _app_load(self) -> AppLoad:
         load = self.executor.app_load() if self.executor else AppLoad()
@@ -298,11 +255,8 @@ class TaskParts:
         metrics.unserved_ms = self.unserved.take_ms(asyncio.get_running_loop().time())
 
     def _fill_metrics(self, metrics: NodeMetrics) -> None:
-        metrics.refuses_turns = self.owners.refuses_turns
-        metrics.source_problems.extend(self._sources.problems)
-        catalog = self._client.task_router.catalog.current
-        if self._missing_extra and catalog and catalog.tasks:
-            metrics.source_problems.append(f"{self._node.id} refuses the tasks of its shards: {self._missing_extra}")
+        if self._owning:
+            self._owning.fill_metrics(metrics)
         executor = self.executor
         if executor is None:
             return
@@ -314,7 +268,3 @@ class TaskParts:
         metrics.block_note = executor.block_note
         executor.fill_report(metrics.app_report)
         metrics.confinement_gaps.extend(executor.sandboxes.gaps)
-
-    def _weight_of(self, instance_id: str) -> float:
-        credentials = self._context.credentials
-        return credentials.policy.message.weights.get(instance_id, 1.0) if credentials else 1.0

@@ -18,7 +18,8 @@ from worker_agent.common.process.confinement.plan import releases_directory
 from worker_agent.tasks.releases.store import ReleaseStore
 
 if TYPE_CHECKING:
-    from worker_agent.cluster.assembly import ClusterParts, TaskHooks
+    from worker_agent.cluster.assembly import ClusterParts
+    from worker_agent.cluster.data_parts import TaskHooks
     from worker_agent.tasks.executor.executor import Executor
 
 
@@ -35,11 +36,14 @@ class _Foundation:
     loading: asyncio.Task[None] | None
     """Runs `Executor.load`."""
 
-    async def prepare(self) -> TaskHooks:
+    async def prepare(self) -> TaskHooks | None:
         await import_in_thread("worker_agent.tasks.assembly")
         if "gateway" in self.context.endpoints:
             await import_in_thread("worker_agent.tasks.gateway.ports")
-        from worker_agent.tasks.assembly import create_task_hooks
+        if not self.context.holds_data:
+            return None
+        await import_in_thread("worker_agent.tasks.owner_parts")
+        from worker_agent.tasks.owner_parts import create_task_hooks
 
         return create_task_hooks(self.client, self.executor)
 

@@ -2,24 +2,34 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import re
 import subprocess
 import sys
 import tomllib
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
+from importlib.util import find_spec
 from pathlib import Path
 from unittest import mock
 
 import psutil
 import pytest
 
+from coordinator.api.v1.state_pb2 import DescribeUserRequest
+from coordinator.api.v1.state_pb2_grpc import StateServiceStub
 from coordinator.common.config.sections.monitoring import MonitoringSettings
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.model.errors import Forbidden
+from coordinator.common.rpc.channels import channel_options
+from coordinator.common.rpc.errors import translate_rpc_errors
 from coordinator.common.runtime import lock
+from coordinator.common.tls.certificates import Role
+from coordinator.common.tls.credentials import open_channel
 from coordinator.local.local_cluster import LocalCluster
-from tests.support.app_cluster import app_cluster
+from tests.support.app_cluster import app_cluster, start_all
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.common.process.confinement.plan import plan_confinement
 from worker_agent.common.process.restrictions import kernel
@@ -34,6 +44,10 @@ from worker_agent import App
 
 app = App()
 children = []
+
+@app.task
+async def modules() -> list[str]:
+    return list(sys.modules)
 
 @app.task
 async def process_id() -> int:
@@ -65,6 +79,33 @@ if any(each.endswith("worker-agent") for each in sys.orig_argv):
     sys.addaudithook(hook)
 """
 READ_BY_EACH_SAMPLE = "/proc/net/snmp"
+UNUSED_BY_AN_INSTANCE = {
+    "coordinator.apps.users.client",
+    "coordinator.core",
+    "coordinator.features.cron.client",
+    "coordinator.fleet.monitoring.client",
+    "filelock",
+    "jwt",
+    "worker_agent.cluster.blobs.store",
+    "worker_agent.cluster.cron",
+    "worker_agent.cluster.replication.core",
+    "worker_agent.cluster.shards.host",
+    "worker_agent.cluster.state.core",
+    "worker_agent.cluster.storage.store",
+    "worker_agent.tasks.dispatcher",
+    "worker_agent.tasks.owner",
+    "worker_agent.tasks.quotas.ledger",
+    "worker_agent.tasks.sources",
+}
+UNUSED_BY_A_HANDLER = {
+    "coordinator.client",
+    "coordinator.common.config.settings",
+    "coordinator.common.model.shard",
+    "urllib.request",
+    "worker_agent.runtime.browser.pool",
+    "worker_agent.runtime.workspace.copies",
+}
+"""The modules that an app without a model, a browser or a workspace does not load."""
 
 
 @pytest.fixture(scope="module")
@@ -171,6 +212,43 @@ def test_further_daemons_add_nothing_to_parse_or_to_pass_to_each_process(tmp_pat
     with_one, with_eight = counts
     assert with_eight == with_one
     assert with_one[0] == 1
+
+
+def test_an_instance_imports_only_what_its_role_and_its_app_use(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It still does its part in an erasure, and tells a caller who wants a shard worker so."""
+
+    def add_instance(config: ClusterConfig) -> ClusterConfig:
+        first, second = config.workers
+        workers = (replace(first, app=""), replace(second, stateless=True))
+        return replace(config, workers=workers, placement=replace(config.placement, replicas=1))
+
+    (tmp_path / "costed.py").write_text(APP)
+    with app_cluster(tmp_path, "costed:app", change=add_instance, deferred=["w2"]) as cluster:
+        monkeypatch.setenv("PYTHONPROFILEIMPORTTIME", "1")
+        start_all(cluster)
+        client = cluster.client()
+        in_handler = set(client.tasks.submit("modules", user="ann").result(WAIT_S))
+        log = cluster.process("w2").log.read_text()
+        in_daemon = set(re.findall(r"^import time: .*\| +(\S+)$", log, re.MULTILINE))
+        assert "worker_agent.tasks.executor.executor" in in_daemon
+        assert not in_daemon & UNUSED_BY_AN_INSTANCE
+        assert not in_handler & UNUSED_BY_A_HANDLER
+        assert all(map(find_spec, UNUSED_BY_AN_INSTANCE | UNUSED_BY_A_HANDLER)), "a module has been renamed"
+
+        client.users.erase("ann")
+        address = next(each.node.grpc_address for each in client.nodes.list().nodes if each.node.id == "w2")
+        with pytest.raises(Forbidden, match="call a shard worker"):
+            asyncio.run(describe_user(cluster, address))
+        cluster.stop(["w2"])
+        assert cluster.process("w2").exit_status == 0
+
+
+async def describe_user(cluster: LocalCluster, address: str) -> None:
+    async with open_channel(address, channel_options(), cluster.credentials(), Role.INSTANCE) as channel:
+        with translate_rpc_errors(address):
+            await StateServiceStub(channel).DescribeUser(DescribeUserRequest(user="ann"))
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,7 @@ from coordinator.common.rpc.masters import Masters
 from coordinator.common.runtime.files import read_if_exists
 from tests.sim.cluster.transports import ForwardingLinks, PeerTransport
 from tests.support.fakes.dispatcher import IdleDispatcher
-from worker_agent.cluster.assembly import STORES_DIRECTORY
-from worker_agent.cluster.context import ASSIGNMENT_FILE
+from worker_agent.cluster.context import ASSIGNMENT_FILE, STORES_DIRECTORY
 from worker_agent.cluster.session.assignments import AssignmentTracker, decode
 from worker_agent.cluster.session.cluster_clock import ClusterClock
 from worker_agent.cluster.session.contact import LeaderContact

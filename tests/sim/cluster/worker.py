@@ -23,7 +23,7 @@ from tests.sim.cluster.disk import Disk
 from tests.sim.cluster.transports import PeerTransport
 from tests.sim.event_loop import SimLoop
 from tests.sim.raft.disk import Ended
-from worker_agent.cluster.assembly import STORES_DIRECTORY
+from worker_agent.cluster.context import STORES_DIRECTORY
 from worker_agent.cluster.shards.opening import FoundStore
 from worker_agent.cluster.shards.shard import LocalShard
 from worker_agent.cluster.state.operations import Outcome

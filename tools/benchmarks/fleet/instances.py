@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import psutil
 
 from coordinator.client.client import TIMEOUT_S, AsyncClusterClient
+from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.local.daemons import Daemon
 from coordinator.local.local_cluster import LocalCluster
@@ -38,13 +40,19 @@ class _GroupedCluster(LocalCluster):
     daemon_class = _GroupedDaemon
 
 
+def _with_instances(config: ClusterConfig) -> ClusterConfig:
+    """Declare the instances as such, so that they get an instance's certificate, as a provisioner's do."""
+    instances = [replace(each, stateless=True) for each in config.workers[SHARD_WORKERS:]]
+    return replace(config, workers=(*config.workers[:SHARD_WORKERS], *instances))
+
+
 class Instances:
     """Implements `Fleet`. Only the instances run the app. A request submits a task, and awaits its result."""
 
     requests_per_s = 10.0
 
     def __init__(self, directory: Path, *, count: int, servers: CpuGroup, instances: CpuGroup) -> None:
-        self.cluster: LocalCluster = _GroupedCluster(directory, workers=SHARD_WORKERS + count)
+        self.cluster: LocalCluster = _GroupedCluster(directory, workers=SHARD_WORKERS + count, change=_with_instances)
         self.worker_ids = self.cluster.worker_ids
         self.shard_worker_ids = self.worker_ids[:SHARD_WORKERS]
         self.instance_ids = self.worker_ids[SHARD_WORKERS:]

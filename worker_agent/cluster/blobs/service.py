@@ -28,6 +28,7 @@ from coordinator.features.blobs.reference import (
     name_key,
     parse_reference,
 )
+from worker_agent.cluster.blobs.rights import check_may_name
 from worker_agent.cluster.blobs.store import BlobRows
 from worker_agent.cluster.state.writes import check_user
 from worker_agent.common.fair_lock import FairLock
@@ -213,12 +214,6 @@ def _may_use_releases(request: Any, context: Context) -> bool:
         return False
     peer = caller_of(context)
     return peer is None or peer.role in (Role.OPERATOR, Role.WORKER)
-
-
-def check_may_name(scope: Scope) -> None:
-    """Raise Forbidden if a token is limited to certain tasks. It could otherwise reach other tasks' named blobs."""
-    if scope.tasks is not None:
-        raise Forbidden("a token that is limited to certain tasks may not use named blobs; use one without a task list")
 
 
 def _owner(request: Any) -> str:

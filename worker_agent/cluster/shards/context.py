@@ -11,7 +11,7 @@ from coordinator.common.model import Clock, Monotonic
 from worker_agent.cluster.replication.idle import IdleShards
 from worker_agent.cluster.replication.interface import ReplicaSettings
 from worker_agent.cluster.shards.handoff_times import HandoffTimes
-from worker_agent.cluster.shards.integrity import ScrubStats
+from worker_agent.cluster.shards.scrub_stats import ScrubStats
 from worker_agent.cluster.state.interface import HostedShard, NodeAddress
 from worker_agent.cluster.storage.commit_loop import CommitLoop
 from worker_agent.cluster.storage.store import StoreSettings

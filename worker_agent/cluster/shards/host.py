@@ -48,11 +48,11 @@ from worker_agent.cluster.replication.interface import (
 from worker_agent.cluster.replication.replica import Replica
 from worker_agent.cluster.shards.context import ShardContext
 from worker_agent.cluster.shards.handoff_times import HandoffTimes
-from worker_agent.cluster.shards.integrity import ScrubStats
 from worker_agent.cluster.shards.opening import OPEN_RETRY_S_MAX
 from worker_agent.cluster.shards.redirects import Redirects
 from worker_agent.cluster.shards.retained import RetainedCopies
 from worker_agent.cluster.shards.scrub import Scrub
+from worker_agent.cluster.shards.scrub_stats import ScrubStats
 from worker_agent.cluster.shards.shard import LocalShard
 from worker_agent.cluster.shards.shutdown import ShutdownHandoff
 from worker_agent.cluster.state.interface import Elsewhere, HostedShard, NodeAddress

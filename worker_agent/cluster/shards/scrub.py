@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from coordinator.common.model import Clock
-from worker_agent.cluster.shards.integrity import ScrubStats
+from worker_agent.cluster.shards.scrub_stats import ScrubStats
 from worker_agent.cluster.storage.scan import SCRUB_ROWS
 
 EMPTY_WAIT_S_MAX = 5.0

@@ -29,12 +29,12 @@ from coordinator.common.runtime.http.server import Health
 from worker_agent.cluster.replication.interface import ReplicaRole
 from worker_agent.cluster.session.interface import Phase
 from worker_agent.cluster.shards.handoff_times import HandoffTimes
-from worker_agent.cluster.shards.integrity import ScrubStats
+from worker_agent.cluster.shards.scrub_stats import ScrubStats
 
 PREFIX = "coordinator_worker_"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerStatus:
     """A snapshot of the worker's status."""
 
@@ -48,15 +48,15 @@ class WorkerStatus:
     sessions_opened: int
     generation: int
     metrics: session_pb2.NodeMetrics
-    queue_depth: int
-    """Launches that are due but have no process yet."""
-    output_bytes: int
-    """Bytes of stored launch output."""
-    reports_pending: int
-    """Unacknowledged launch reports."""
     jobs_owned: tuple[str, ...]
     jobs_standing_by: tuple[str, ...]
-    jobs_failing: frozenset[str]
+    queue_depth: int = 0
+    """Launches that are due but have no process yet."""
+    output_bytes: int = 0
+    """Bytes of stored launch output."""
+    reports_pending: int = 0
+    """Unacknowledged launch reports."""
+    jobs_failing: frozenset[str] = frozenset()
     """Jobs whose latest launch on this worker did not succeed."""
     replicas_by_role: Mapping[ReplicaRole, int] = field(default_factory=dict)
     shards_by_state: Mapping[str, int] = field(default_factory=dict)

@@ -45,7 +45,7 @@ class MetricsReporter:
         self,
         clock: Clock,
         recorded: RecordedMetrics,
-        dispatcher: Dispatcher,
+        dispatcher: Dispatcher | None,
         certificate_expires_ms: Callable[[], int],
         users_near_limit: Callable[[], int],
         histograms: HistogramReporter,
@@ -109,7 +109,7 @@ class MetricsReporter:
             samples[THIS_NODE].values.update(self.resources)
             samples[THIS_NODE].notes.update(self._notes)
             heartbeat.samples.extend(sample.to_proto(subject) for subject, sample in samples.items())
-        if is_new_session or now_s >= self._dispatcher_due_s:
+        if self._dispatcher is not None and (is_new_session or now_s >= self._dispatcher_due_s):
             self._dispatcher_due_s = now_s + DISPATCHER_INTERVAL_S_MIN
             if dispatched := self._dispatcher.samples():
                 heartbeat.dispatcher.CopyFrom(dispatched)
@@ -118,7 +118,8 @@ class MetricsReporter:
 
     def on_lease_grant(self, grant: LeaseGrant) -> None:
         """Record the round trip of a heartbeat, and pass on the answer to the dispatcher's samples."""
-        self._dispatcher.on_lease_grant(grant)
+        if self._dispatcher is not None:
+            self._dispatcher.on_lease_grant(grant)
         self._histograms.on_lease_grant()
         if (sent_at_s := self._sent_at_s.pop(grant.heartbeat_sequence, None)) is not None:
             self._round_trips_ms.append((self._clock.monotonic() - sent_at_s) * 1000)

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.sections.sign_in import SignInSettings
 from coordinator.common.model import Clock
 from coordinator.features.auth.tokens.verifier import TokenVerifier
-from worker_agent.tasks.rpc.issuer import Issuer
+
+if TYPE_CHECKING:
+    from worker_agent.tasks.rpc.issuer import Issuer
 
 
 class Authentication:
     """One process's copies of those tables. Call `start_polling` and `close`."""
 
     def __init__(self, sign_in: SignInSettings, client: AsyncClusterClient, clock: Clock) -> None:
-        self._issuer = Issuer(sign_in, clock) if sign_in.issuer else None
+        self._issuer: Issuer | None = None
+        if sign_in.issuer:
+            from worker_agent.tasks.rpc.issuer import Issuer  # Most clusters have none, and need no JWT library.
+
+            self._issuer = Issuer(sign_in, clock)
         self.tokens = TokenVerifier(
             client.internal.sync_tokens,
             clock,

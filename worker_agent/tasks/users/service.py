@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 
 from coordinator.api.v1 import user_pb2, user_pb2_grpc
 from coordinator.apps.users.snapshot import export_user
 from coordinator.common.model.blob_layout import TRASH
-from coordinator.common.model.errors import CoordinatorError, InvalidRequest, TimedOut
+from coordinator.common.model.errors import CoordinatorError, TimedOut
 from coordinator.common.model.keys import key_hash
 from coordinator.common.runtime.grpc.handlers import Context
 from worker_agent.cluster.blobs.bucket import check_writable
@@ -21,19 +21,17 @@ from worker_agent.cluster.state.operations import CALL_TIMEOUT_S, request_deadli
 from worker_agent.cluster.state.routing import Routing
 from worker_agent.cluster.state.writes import check_user
 from worker_agent.cluster.storage.interface import Reader
-from worker_agent.common.cache.private import erase_entries
 from worker_agent.common.oauth_http import revoke
-from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.tasks.owner.host import Owners
+from worker_agent.tasks.users.caches import UserCaches, check_erasure
 from worker_agent.tasks.users.rows import erase_step
 
 WORK_S = 2.0
 """A call returns after about this long, and the client calls again."""
-GENERATION_MAX = 1 << 53
 
 
 class UserService(user_pb2_grpc.UserServiceServicer):
-    """The methods are documented in user.proto. `forget` makes this worker's handler processes forget a user."""
+    """The methods are documented in user.proto."""
 
     def __init__(
         self,
@@ -41,8 +39,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         blobs: BlobRows,
         owners: Owners,
         disk: DiskUpkeep,
-        sdk: SdkSettings,
-        forget: Callable[[str], Awaitable[None]] | None,
+        caches: UserCaches,
         *,
         has_issuer: bool,
     ) -> None:
@@ -50,8 +47,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         self._blobs = blobs
         self._owners = owners
         self._disk = disk
-        self._sdk = sdk
-        self._forget = forget
+        self._caches = caches
         self._has_issuer = has_issuer
 
     async def SuspendUser(self, request: user_pb2.SuspendUserRequest, context: Context) -> user_pb2.SuspendUserResponse:
@@ -70,7 +66,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         await driver.ask(tenant, lambda: owner.suspension.set_suspended(tenant, is_suspended), is_change=True)
 
     async def EraseUser(self, request: user_pb2.EraseUserRequest, context: Context) -> user_pb2.EraseUserResponse:
-        _check(request.user, request.above)
+        check_erasure(request.user, request.above)
         owner = await self._owners.at(key_hash(request.user))
         if request.keeps_access:  # A filling disk accepts the erasure, but would refuse the import that follows it.
             self._owners.check_space_for_import(owner)
@@ -120,21 +116,15 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     async def EraseUserCache(
         self, request: user_pb2.EraseUserCacheRequest, context: Context
     ) -> user_pb2.EraseUserCacheResponse:
-        _check(request.user, request.generation)
-        try:
-            await self._disk.purge_copies(request.user, request.generation)
-            await erase_entries(self._sdk, request.user)
-        finally:
-            if self._forget:
-                await self._forget(request.user)
+        check_erasure(request.user, request.generation)
+        await self._caches.erase(request.user, first=self._disk.purge_copies(request.user, request.generation))
         return user_pb2.EraseUserCacheResponse()
 
     async def PurgeUserRemains(
         self, request: user_pb2.PurgeUserRemainsRequest, context: Context
     ) -> user_pb2.PurgeUserRemainsResponse:
-        _check(request.user, request.generation)
-        # This worker may have missed the erasure. Newer entries go too, which costs only misses.
-        await erase_entries(self._sdk, request.user, is_disk_only=True)
+        check_erasure(request.user, request.generation)
+        await self._caches.purge(request.user)
         return user_pb2.PurgeUserRemainsResponse(places=await self._disk.find_remains(request.user, request.generation))
 
     async def ExportUser(  # type: ignore[override]  # The generated types do not allow `context.write` handlers.
@@ -158,9 +148,3 @@ def _export(user: str, snapshot: Reader) -> Iterator[user_pb2.ExportUserResponse
     if generation and generation.is_erasing:
         raise being_erased(user)
     yield from export_user(user, snapshot)
-
-
-def _check(user: str, generation: int) -> None:
-    check_user(user)
-    if generation >= GENERATION_MAX:
-        raise InvalidRequest(f"generation {generation} is too large; use `clusterctl users erase`")

@@ -102,3 +102,8 @@ class _GenericHandlersOnly:
 
     def add_registered_method_handlers(self, service: str, handlers: object) -> None:
         """Do nothing: the generic handlers already serve every method."""
+
+
+def placeholder(servicer: type) -> Any:
+    """Return an empty service of a generated class, so that authorization can tell a caller why it is not served."""
+    return servicer()

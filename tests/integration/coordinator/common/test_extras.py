@@ -28,6 +28,7 @@ def run_without_extras(code: str, directory: Path | None = None) -> subprocess.C
 def test_the_daemons_the_sdk_and_every_command_import_without_extras() -> None:
     code = """
 import coordinator.client, coordinator.server.daemon, worker_agent.daemon.agent, worker_agent.tasks.assembly
+import worker_agent.tasks.owner_parts
 import worker_agent.testing, worker_agent.testing.foreground
 from coordinator.cli.main import COMMANDS, resolve
 from coordinator.common.feature_list import load_parts

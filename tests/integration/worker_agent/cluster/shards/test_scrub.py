@@ -13,8 +13,8 @@ from coordinator.common.model import HASH_SPACE, ManualClock
 from coordinator.common.model.errors import CorruptData
 from tests.support.drivers.commit_loop import commit_loop
 from tests.support.waiting import WAIT_S
-from worker_agent.cluster.shards.integrity import ScrubStats
 from worker_agent.cluster.shards.scrub import EMPTY_WAIT_S_MAX, Scrub, batch_count
+from worker_agent.cluster.shards.scrub_stats import ScrubStats
 from worker_agent.cluster.storage.operations import ReadChunk, SeeEpoch, StoreDone, StoreFailed
 from worker_agent.cluster.storage.queue import StoreQueue
 from worker_agent.cluster.storage.scan import SCRUB_ROWS

@@ -34,8 +34,8 @@ from worker_agent.cluster.shards import integrity
 from worker_agent.cluster.shards import shard as shard_module
 from worker_agent.cluster.shards.context import CopyRate, ShardContext
 from worker_agent.cluster.shards.host import Shards
-from worker_agent.cluster.shards.integrity import ScrubStats
 from worker_agent.cluster.shards.opening import find_store
+from worker_agent.cluster.shards.scrub_stats import ScrubStats
 from worker_agent.cluster.shards.shard import LocalShard
 from worker_agent.cluster.state.interface import NodeAddress
 from worker_agent.cluster.storage import queue as store_queue
