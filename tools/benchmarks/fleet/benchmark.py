@@ -30,7 +30,7 @@ import uvloop
 
 from coordinator.client.client import TIMEOUT_S
 from coordinator.common.runtime.open_files import raise_open_file_limit
-from tools.benchmarks.fleet.instances import STARTING_MAX, Instances
+from tools.benchmarks.fleet.instances import Instances
 from tools.benchmarks.growth.quotas import CpuGroup, cpu_groups
 from tools.benchmarks.result import OURS, Emit
 from tools.benchmarks.scale.scenario import Scenario
@@ -128,10 +128,11 @@ class _Phases:
     async def _start_instances(self) -> None:
         names = self._fleet.instance_ids
         costs_s: list[float] = []
-        for first in range(0, len(names), STARTING_MAX):
-            wave = names[first : first + STARTING_MAX]
-            await self._fleet.start(self._scenario.client, wave)
-            costs_s += [cpu_s(self._fleet.processes([name])) for name in wave]
+
+        def note_cost(name: str) -> None:
+            costs_s.append(cpu_s(self._fleet.processes([name])))
+
+        await self._fleet.start(self._scenario.client, names, note_cost)
         around_tenth = costs_s[: 10 + COMPARED_STARTS // 2][-COMPARED_STARTS:]
         self._report("start", "tenth_start_cpu_s", median(around_tenth), "s")
         self._report("start", "last_start_cpu_s", median(costs_s[-COMPARED_STARTS:]), "s")

@@ -7,7 +7,7 @@ in for the machines that the former would have to themselves.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -24,8 +24,8 @@ from tools.benchmarks.scale.scenario import POLL_S
 
 SHARD_WORKERS = 3
 USERS = 500
-STARTING_MAX = 3
-"""Each start takes seconds of CPU time."""
+STARTING_MAX = 4
+"""Each start takes seconds of CPU time, and then up to a heartbeat until the leader shows it."""
 
 
 class _GroupedDaemon(Daemon):
@@ -64,7 +64,9 @@ class Instances:
                 daemon.group = instances
                 daemon.arguments = ("--app", "tools.benchmarks.fleet.app:app", "--stateless")
 
-    async def start(self, client: AsyncClusterClient, worker_ids: Sequence[str]) -> None:
+    async def start(
+        self, client: AsyncClusterClient, worker_ids: Sequence[str], on_ready: Callable[[str], None] = lambda _: None
+    ) -> None:
         """Start workers a few at a time, and wait until each has connected and, if it is an instance, accepts tasks."""
         waiting = list(worker_ids)
         while waiting:
@@ -74,6 +76,8 @@ class Instances:
             with suppress(CoordinatorError):
                 connected = [view for view in (await client.nodes.list()).nodes if view.connected]
                 ready = {view.node.id for view in connected if view.metrics.accepts_tasks or not view.node.is_stateless}
+                for name in ready.intersection(waiting):
+                    on_ready(name)
                 waiting = [name for name in waiting if name not in ready]
 
     async def stop(self, worker_id: str) -> None:
