@@ -9,16 +9,20 @@ import pkgutil
 import signal
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 
 from tools.benchmarks import records
+from tools.benchmarks.host.slowdown import half_taken
+from tools.benchmarks.objectives.plan import PARTS
 from tools.benchmarks.result import OURS, Params, Result
 from tools.dev.environment import ROOT
 
 PART_OPTIONS = ("topology", "systems", "scenarios", "shapes")
 """These choose a part of a benchmark, which has a record of its own. So does --trace."""
 SIZE_OPTIONS = ("capacity", "runs", "rate", "seconds", "instances")
+HALVED_BENCHMARKS = ("availability", "fleet", "objectives", "overload", "scaling")
 
 
 def benchmarks() -> dict[str, str]:
@@ -29,12 +33,12 @@ def benchmarks() -> dict[str, str]:
     return {
         each.name: f"tools.benchmarks.{each.name}{'.benchmark' if each.ispkg else ''}"
         for each in pkgutil.iter_modules([str(Path(__file__).parent)])
-        if each.name not in ("main", "page", "records", "result")
+        if each.name not in ("host", "main", "page", "records", "result")
     }
 
 
 def main(arguments: list[str]) -> int:
-    """Run a benchmark and return the exit status: 0 on success, 2 on a usage error."""
+    """Run a benchmark. Return 0 on success, 1 if a part of the objectives fails, 2 on a usage error."""
     modules = benchmarks()
     parser = argparse.ArgumentParser(prog="tools/bench", description=__doc__)
     parser.add_argument("name", nargs="?", metavar="NAME", help=f"one of: {', '.join(modules)}")
@@ -51,14 +55,20 @@ def main(arguments: list[str]) -> int:
         help="only these scenarios (availability, growth, overload, scaling, state, stream)",
     )
     parser.add_argument("--seconds", type=float, help="the length of each scenario (availability, growth, overload)")
+    parser.add_argument("--rate", type=float, help="a fixed load a second (availability; growth's cost, default: 2)")
     parser.add_argument("--instances", type=int, metavar="N", help="the size of the fleet (fleet; default: 100)")
+    parser.add_argument(
+        "--half-cpu", action="store_true", help=f"take half of the CPU time away ({', '.join(HALVED_BENCHMARKS)})"
+    )
+    objectives = parser.add_argument_group("options of objectives")
+    objectives.add_argument("--parts", metavar="A,B", help=f"only these: {', '.join(PARTS)}")
+    objectives.add_argument("--resume", action="store_true", help="with --record: only the parts that have not ended")
     overload = parser.add_argument_group("options of overload")
     overload.add_argument("--topology", help="one-worker (default), three-workers, one-instance or two-instances")
     overload.add_argument("--capacity", type=float, metavar="C", help="turns a second; skips the search and the peer")
     growth = parser.add_argument_group("options of growth")
     growth.add_argument("--shapes", metavar="A,B", help="only these clusters, such as 3x4 or one-copy-2")
     growth.add_argument("--runs", type=int, help="how often each shape is measured (default: 3)")
-    growth.add_argument("--rate", type=float, help="turns a second in the scenario cost (default: 2)")
     both = parser.add_argument_group("options of growth and overload")
     both.add_argument("--src", type=Path, metavar="CHECKOUT", help="run the server from another checkout")
     options = parser.parse_args(arguments)
@@ -68,8 +78,8 @@ def main(arguments: list[str]) -> int:
     if options.name not in modules:
         print(f"tools/bench: there is no benchmark {options.name!r}; there are: {', '.join(modules)}", file=sys.stderr)
         return 2
-    if options.record and options.src:
-        parser.error("a record names this checkout's commit; omit --src or --record")
+    if problem := _find_conflict(options):
+        parser.error(problem)
     try:
         origin = records.find_origin(ROOT) if options.record else None
     except records.RecordError as error:
@@ -77,18 +87,21 @@ def main(arguments: list[str]) -> int:
         return 2
     results: list[Result] = []
 
+    def print_json(result: Result) -> None:
+        if options.json:
+            print(json.dumps(result.as_json()), flush=True)
+
     def emit(system: str, metric: str, value: float, unit: str, params: Params, samples: Sequence[float] = ()) -> None:
         result = Result(options.name, system, metric, value, unit, params, samples)
         results.append(result)
-        if options.json:
-            print(json.dumps(result.as_json()), flush=True)
+        print_json(result)
 
     # Unwind the stack on SIGTERM as on Ctrl-C, so that benchmarks stop the daemons they started.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     begun_s = time.perf_counter()
     module = importlib.import_module(modules[options.name])
     selection = {}
-    for option in ("systems", "scenarios", "shapes"):
+    for option in ("systems", "scenarios", "shapes", "parts"):
         chosen = getattr(options, option)
         if not chosen:
             continue
@@ -106,14 +119,17 @@ def main(arguments: list[str]) -> int:
         selection[option] = getattr(options, option)
     if options.trace and not hasattr(module, "run_trace"):
         parser.error(f"the {options.name} benchmark does not take --trace")
+    if options.name == records.OBJECTIVES:
+        return _run_objectives(options, selection.get("parts", ()), origin, print_json)
     is_complete = False
     try:
-        if options.trace:
-            module.run_trace(emit, options.trace)
-        else:
-            # `run` is the full size. A benchmark for which that takes over five minutes also has `run_default`.
-            entry = "run" if options.full else "run_quick" if options.quick else "run_default"
-            getattr(module, entry, module.run)(emit, **selection)
+        with half_taken(emit) if options.half_cpu else nullcontext():
+            if options.trace:
+                module.run_trace(emit, options.trace)
+            else:
+                # `run` is the full size. A benchmark for which that takes over five minutes also has `run_default`.
+                entry = "run" if options.full else "run_quick" if options.quick else "run_default"
+                getattr(module, entry, module.run)(emit, **selection)
         is_complete = True
     finally:
         if origin:
@@ -130,6 +146,46 @@ def main(arguments: list[str]) -> int:
         print("\n".join(table(results)))
         print(f"\n{options.name}: {len(results)} results in {time.perf_counter() - begun_s:.0f} s")
     return 0
+
+
+def _find_conflict(options: argparse.Namespace) -> str:
+    """Return why these options do not go together, or ""."""
+    is_objectives = options.name == records.OBJECTIVES
+    if options.record and options.src:
+        return "a record names this checkout's commit; omit --src or --record"
+    if options.half_cpu and options.name not in HALVED_BENCHMARKS:
+        return f"the {options.name} benchmark does not take --half-cpu"
+    if options.half_cpu and options.record and not is_objectives:
+        return "only the objectives are recorded with half of the CPU time; omit --half-cpu or --record"
+    if options.resume and not (is_objectives and options.record):
+        return "--resume continues a recorded run; use `tools/bench objectives --record --resume`"
+    if options.quick and options.record and is_objectives:
+        return "a quick run cannot meet an objective; omit --quick or --record"
+    return ""
+
+
+def _run_objectives(
+    options: argparse.Namespace,
+    parts: Sequence[str],
+    origin: records.Origin | None,
+    on_result: Callable[[Result], None],
+) -> int:
+    """Print the verdicts, and return 1 if a part has failed to reach its end."""
+    from tools.benchmarks.objectives import benchmark
+    from tools.benchmarks.page.runs import describe_run
+
+    benchmark.check_machine()
+    request = benchmark.Request(
+        root=ROOT,
+        parts=parts,
+        is_halved=options.half_cpu,
+        is_quick=options.quick,
+        resumes=options.resume,
+        origin=origin,
+    )
+    run = benchmark.run(request, on_result)
+    print(describe_run(run), file=sys.stderr if options.json else sys.stdout)
+    return 1 if set(run.unfinished()) & set(parts or PARTS) else 0
 
 
 def _recorded_arguments(options: argparse.Namespace) -> list[str]:

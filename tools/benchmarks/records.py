@@ -16,6 +16,8 @@ from tools.benchmarks.result import Result
 
 BENCHMARKS = Path("tools/benchmarks")
 RECORDED = BENCHMARKS / "recorded"
+OBJECTIVES = "objectives"
+"""The name of that benchmark, and of the directory in which each of its parts has a record."""
 PAGE = BENCHMARKS / "README.md"
 FRONT_PAGE = Path("README.md")
 SCALING_CHART = BENCHMARKS / "scaling.svg"
@@ -35,6 +37,10 @@ class Origin:
     python: str
     cpu: str
     cores: int
+
+
+UNRECORDED = Origin(commit="", date="", python="", cpu="", cores=0)
+"""For results that are only printed, and whose code may be uncommitted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,12 +93,17 @@ def save(record: Record, path: Path) -> None:
 
 
 def load(root: Path) -> list[Record]:
-    """Read all records of a checkout. Raises RecordError unless they are of one commit."""
+    """Read all records of a checkout. Raises RecordError unless those beside the objectives' are of one commit."""
     records = {path.name: _read(path) for path in sorted((root / RECORDED).glob("*.json"))}
     if len({each.origin.commit for each in records.values()}) > 1:
         commits = ", ".join(f"{name} of {each.origin.commit:.8}" for name, each in records.items())
         raise RecordError(f"the records are of different commits; repeat or delete the older ones: {commits}")
-    return list(records.values())
+    return [*records.values(), *load_objectives(root)]
+
+
+def load_objectives(root: Path) -> list[Record]:
+    """Read the records of the objectives' parts. A run can be resumed on a later commit, so they may be of several."""
+    return [_read(path) for path in sorted((root / RECORDED / OBJECTIVES).glob("*.json"))]
 
 
 def _encode(result: Result) -> str:

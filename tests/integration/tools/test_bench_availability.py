@@ -24,7 +24,7 @@ def test_each_caller_is_answered_through_a_deployment() -> None:
     for package in (CONSUL, HAPROXY, NGINX, TRAEFIK):
         require_program(package)
     command = [sys.executable, "-m", "tools.benchmarks.main", "availability", "--json", "--quick"]
-    output = subprocess.check_output([*command, "--scenarios", "deploy"], cwd=ROOT, text=True)
+    output = subprocess.check_output([*command, "--scenarios", "deploy", "--rate", "13"], cwd=ROOT, text=True)
     results = [json.loads(line) for line in output.splitlines()]
     values = {(each["metric"], each["params"].get("caller")): each["value"] for each in results}
     for caller in CALLERS:

@@ -1,21 +1,23 @@
 """How the availability benchmark schedules requests, and judges their answers."""
 
 import json
+import math
 from collections import Counter
-from itertools import takewhile
+from itertools import count, islice, takewhile
 
 import pytest
 
-from tools.benchmarks.availability import report
+from tools.benchmarks.availability import capacity, report
 from tools.benchmarks.availability.app import WORDS
 from tools.benchmarks.availability.faults import FAULTS
-from tools.benchmarks.availability.load import CALLERS, RECOMMENDED, Caller, Request, schedule
+from tools.benchmarks.availability.load import CALLERS, RECOMMENDED, REQUESTS_MIN, Caller, Load, Request
+from tools.benchmarks.availability.plan import BUSY, SCENARIOS, Plan
 from tools.benchmarks.availability.reply import BadAnswer, Reply
 from tools.benchmarks.availability.report import Outcome
-from tools.benchmarks.page.objectives import REQUESTS_MIN
 from worker_agent.tasks.gateway.responses import encode_event
 
 STREAM = next(each for each in CALLERS if each.name == "nginx-stream")
+LOAD = Load(CALLERS, rate_per_s=52)
 DONE = {"state": "succeeded", "result": "r1"}
 
 
@@ -35,14 +37,53 @@ def outcome(request_id: str = "r1", *, caller: Caller = STREAM, elapsed_s: float
     return Outcome(Request(id=request_id, user="ann", caller=caller, due_s=0), elapsed_s=elapsed_s, error=error)
 
 
-def test_a_full_run_has_each_callers_rate_and_enough_requests_for_the_objective() -> None:
-    duration_s = 60 * len(FAULTS)
-    requests = list(takewhile(lambda request: request.due_s < duration_s, schedule(CALLERS)))
+def test_the_callers_divide_a_load_and_no_id_is_used_again_by_the_next() -> None:
+    numbers = count()
+    requests = list(takewhile(lambda request: request.due_s < 60, LOAD.schedule(numbers)))
     counts = Counter(each.caller for each in requests)
-    assert counts == {caller: caller.rate_per_s * duration_s for caller in CALLERS}
-    assert sum(counts[caller] for caller in RECOMMENDED) >= REQUESTS_MIN
+    assert counts == {caller: 720 if caller in RECOMMENDED else 240 for caller in CALLERS}
     assert requests == sorted(requests, key=lambda request: request.due_s)
+    requests += islice(LOAD.schedule(numbers), 10)
     assert len({each.id for each in requests}) == len(requests)
+
+
+@pytest.mark.parametrize(("rate_per_s", "interval_s"), [(20, 60), (100, REQUESTS_MIN / 100 / len(FAULTS))])
+def test_a_lower_load_gets_more_faults_and_not_more_time_between_them(rate_per_s: float, interval_s: float) -> None:
+    plan = Plan(SCENARIOS, interval_s_max=60, requests_min=REQUESTS_MIN, repeats_s=0, has_all_callers=False)
+    assert plan.interval_s(Load(plan.callers, rate_per_s)) == pytest.approx(interval_s)
+    assert BUSY not in plan.faults
+    further = set(islice(plan.further_faults(), 100))
+    assert further == {name for name, fault in FAULTS.items() if not fault.is_planned}
+
+
+@pytest.mark.parametrize(("idle_share", "share_at_ten"), [(0.08, 0.1), (0.17, 0.2), (0.34, 0.4), (0.5, 0.9)])
+@pytest.mark.parametrize("is_nearly_full", [False, True])
+async def test_the_load_follows_the_machine(idle_share: float, share_at_ten: float, is_nearly_full: bool) -> None:
+    """A request costs less at a higher rate, and the machine cannot be over 100 % busy."""
+
+    async def busy_at(rate_per_s: float) -> float:
+        return min(1, idle_share + share_at_ten * math.pow(rate_per_s / 10, 0.8))
+
+    wanted_share = capacity.NEARLY_FULL_SHARE if is_nearly_full else capacity.half_of_capacity(idle_share)
+    rate_per_s = await capacity.find_rate(busy_at, idle_share=idle_share, wanted_share=wanted_share)
+    assert await busy_at(rate_per_s) == pytest.approx(wanted_share, abs=0.03)
+
+
+async def test_a_rate_that_other_programs_have_pushed_down_is_refused() -> None:
+    async def busy_at(rate_per_s: float) -> float:
+        return 0.9
+
+    with pytest.raises(RuntimeError, match="did not follow the load"):
+        await capacity.find_rate(busy_at, idle_share=0.3, wanted_share=0.65)
+
+
+async def test_the_search_ends_on_a_huge_machine_and_refuses_a_busy_one() -> None:
+    async def busy_at(rate_per_s: float) -> float:
+        return 0.01
+
+    assert await capacity.find_rate(busy_at, idle_share=0.01, wanted_share=0.8) == capacity.RATE_PER_S_MAX
+    with pytest.raises(RuntimeError, match="90 % busy without any request"):
+        await capacity.find_rate(busy_at, idle_share=0.9, wanted_share=0.95)
 
 
 def test_a_reply_is_resumed_after_its_last_event_and_drops_retracted_words() -> None:
@@ -73,9 +114,9 @@ def test_a_reply_that_is_not_exactly_the_answer_is_bad(words: tuple[str, ...], l
 
 def test_failed_and_late_requests_are_bad_and_the_handlers_time_is_no_delay() -> None:
     outcomes = [outcome(elapsed_s=10), outcome(elapsed_s=10.5), outcome(elapsed_s=21), outcome(error="status 502")]
-    client, stream = report.add_up([*outcomes, outcome(caller=CALLERS[0])])
+    client, stream = report.add_up([*outcomes, outcome(caller=CALLERS[0])], LOAD)
     assert report.describe(stream) == "nginx-stream 3/4 bad (2 late, 1 status 502), delay 20.0 s"
-    assert stream.lost_s == 3 / STREAM.rate_per_s
+    assert stream.lost_s == 3 / 4
     assert report.describe(client) == "client 0/1 bad, delay 0.9 s"
 
 

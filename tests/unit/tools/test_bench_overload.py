@@ -4,11 +4,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from tools.benchmarks.overload import clients_core
 from tools.benchmarks.overload.benchmark import SCENARIOS
 from tools.benchmarks.overload.capacity import find_capacity
 from tools.benchmarks.overload.clients import Exchange, Response
 from tools.benchmarks.overload.cores import gateways
-from tools.benchmarks.overload.load import P0_PER_S
+from tools.benchmarks.overload.load import P0_PER_S, Trial
 from tools.benchmarks.overload.report import Report
 from tools.benchmarks.overload.turn import Turn, User, arrival_times
 from tools.benchmarks.page.overload import WITH_CRITICAL_WORK
@@ -68,6 +69,41 @@ async def test_the_search_finds_the_highest_goodput(capacity_per_s: float, loss_
         return max(0, min(rate_per_s, capacity_per_s) - loss_per_refusal * refusals_per_s)
 
     assert 0.85 * capacity_per_s <= await find_capacity(goodput_at, first_rate_per_s=10) <= capacity_per_s
+
+
+async def test_the_search_goes_on_beyond_a_dip() -> None:
+    """Just above the capacity, accepted turns wait longer than under a heavy load, and more of them are late."""
+    goodputs_per_s = iter([19.5, 15, 22, 20, 18])
+
+    async def goodput_at(rate_per_s: float) -> float:
+        return next(goodputs_per_s)
+
+    assert await find_capacity(goodput_at, first_rate_per_s=20) == 22
+
+
+def test_the_late_turns_of_a_ramp_do_not_lower_the_steady_goodput() -> None:
+    steady = Turn(ANN, sent_s=12.5, first_token_s=13, ended_s=17)
+    report = report_of(LATE, LATE, steady, steady)
+    assert (report.goodput_per_s, report.goodput_after(2)) == (0.5, 1)
+
+
+@pytest.mark.parametrize(
+    ("multiple", "harness", "available", "lower"),
+    [(10, 0.6, 1, None), (10, 0.7, 1, 7), (10, 0.3, 0.5, 7), (5, 0.7, 1, 3), (2, 0.7, 1, None), (0.5, 0.7, 1, None)],
+)
+def test_only_a_busy_core_of_the_clients_lowers_an_overload(
+    multiple: float, harness: float, available: float, lower: float | None
+) -> None:
+    cores = {"harness": harness, "proxy": 0.2, "worker": 0.9, "gateway": 0.9, "taken": 1}
+    busy = clients_core.busy_share(cores, available=available)
+    assert clients_core.lower_multiple(multiple, busy=busy) == lower
+
+
+def test_a_lowered_flood_leaves_the_light_load_beside_it() -> None:
+    trial = Trial(Mock(), capacity_per_s=10, duration_s=4, multiple_max=3)
+    report = report_of()
+    assert [trial.rate_per_s(multiple, report) for multiple in (4.5, 0.5)] == [30, 5]
+    assert report.multiple == 3
 
 
 async def test_the_search_gives_up_on_a_server_that_serves_nothing() -> None:

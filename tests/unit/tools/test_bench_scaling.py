@@ -26,6 +26,7 @@ def results_of(*, duration_s: float, refused_per_s: int = 0, last_size: int = 5)
 
     recording = Recording(
         duration_s=duration_s,
+        instance_cores=RISES["chat"].instance_cores,
         quiet_cpu_s_each=0.16,
         requests_per_s=6,
         requests=requests,
@@ -49,6 +50,17 @@ def test_utilization_is_measured_in_the_cooldown_and_after_it() -> None:
     results = results_of(duration_s=SETTLED.end_s, last_size=4)
     assert results["steady_utilization_percent"] == pytest.approx(60)
     assert results["settled_utilization_percent"] == pytest.approx(75)
+
+
+def test_a_shorter_time_after_the_cooldown_is_judged_too() -> None:
+    results = results_of(duration_s=SETTLED.start_s + 180, last_size=4)
+    assert results["settled_utilization_percent"] == pytest.approx(75)
+
+
+@pytest.mark.parametrize(("name", "need"), [("chat", 4.5), ("chat-10", 5)])
+def test_a_pool_needs_half_the_cpu_time_on_half_a_machine(name: str, need: float) -> None:
+    assert RISES[name].within(1) == pytest.approx(RISES[name])
+    assert RISES[name].within(0.5) == pytest.approx(("chat", need, 0.15))
 
 
 def test_a_short_run_claims_no_steady_state() -> None:

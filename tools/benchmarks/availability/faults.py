@@ -26,6 +26,7 @@ class Fault:
 
     apply: Callable[[Site], None]
     is_planned: bool = False
+    is_repeatable: bool = True
 
 
 def kill(site: Site, victims: Sequence[str]) -> None:
@@ -121,6 +122,6 @@ FAULTS = {
     "consul": Fault(stop_consul),
     "restart": Fault(restart_all, is_planned=True),
     "deploy": Fault(deploy, is_planned=True),
-    "join": Fault(join, is_planned=True),
-    "leave": Fault(leave, is_planned=True),
+    "join": Fault(join, is_planned=True, is_repeatable=False),
+    "leave": Fault(leave, is_planned=True, is_repeatable=False),
 }

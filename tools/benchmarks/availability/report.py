@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from tools.benchmarks.availability.load import CALLERS, Caller, Request
+from tools.benchmarks.availability.load import RECOMMENDED, Caller, Load, Request
 
 LIMIT_S = 10
 
@@ -34,6 +34,7 @@ class Cost:
     """What one fault cost one caller."""
 
     caller: Caller
+    rate_per_s: float
     requests: int
     problems: Counter[str]
     delay_s_max: float
@@ -41,20 +42,26 @@ class Cost:
     @property
     def lost_s(self) -> float:
         """The bad requests, as seconds of the caller's traffic."""
-        return self.problems.total() / self.caller.rate_per_s
+        return self.problems.total() / self.rate_per_s
 
 
-def add_up(outcomes: Sequence[Outcome]) -> list[Cost]:
+def add_up(outcomes: Sequence[Outcome], load: Load) -> list[Cost]:
     """Return the cost for each caller that has sent anything."""
     costs = []
-    for caller in CALLERS:
+    for caller in load.callers:
         own = [each for each in outcomes if each.request.caller == caller]
         if not own:
             continue
         problems = Counter(each.problem for each in own if each.problem)
         delay_s_max = max(each.elapsed_s for each in own) - caller.work_s
-        costs.append(Cost(caller=caller, requests=len(own), problems=problems, delay_s_max=delay_s_max))
+        rate_per_s = load.rate_of(caller)
+        costs.append(Cost(caller, rate_per_s=rate_per_s, requests=len(own), problems=problems, delay_s_max=delay_s_max))
     return costs
+
+
+def judged(outcomes: Sequence[Outcome]) -> list[Outcome]:
+    """Return the outcomes of the callers that the objective counts."""
+    return [each for each in outcomes if each.request.caller in RECOMMENDED]
 
 
 def describe(cost: Cost) -> str:

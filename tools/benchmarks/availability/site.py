@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from coordinator.common.config.settings import (
@@ -20,6 +21,7 @@ from coordinator.local.consul_agent import DEFAULT_PORTS, ConsulAgent
 from coordinator.local.daemons import Daemon, program
 from coordinator.local.local_cluster import LocalCluster
 from tools.benchmarks.availability import app
+from tools.benchmarks.availability.load import Caller
 from tools.dev import conda_package, debian_package
 from tools.dev.hosts import OPERATOR, address_of, on_host
 from tools.dev.proxies import TRAEFIK, Proxy
@@ -41,12 +43,16 @@ class Programs:
     proxies: tuple[Path, ...]
 
 
-def install_programs() -> Programs:
-    """Download whatever is not in the cache, which the hosts cannot do. Raises PackageError."""
-    haproxy = debian_package.install(debian_package.HAPROXY)
-    nginx = debian_package.install(debian_package.NGINX)
-    traefik = conda_package.install(TRAEFIK)
-    return Programs(consul=debian_package.install(debian_package.CONSUL), proxies=(haproxy, nginx, traefik))
+def install_programs(callers: Sequence[Caller]) -> Programs:
+    """Download what these callers need, unless it is in the cache. The hosts cannot do that. Raises PackageError."""
+    installers = {
+        "haproxy": partial(debian_package.install, debian_package.HAPROXY),
+        "nginx": partial(debian_package.install, debian_package.NGINX),
+        "traefik": partial(conda_package.install, TRAEFIK),
+    }
+    needed = {each.proxy for each in callers}
+    proxies = tuple(install() for name, install in installers.items() if name in needed)
+    return Programs(consul=debian_package.install(debian_package.CONSUL), proxies=proxies)
 
 
 class HostedDaemon(Daemon):

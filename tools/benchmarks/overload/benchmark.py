@@ -4,7 +4,7 @@ The clients and the model have another core. The turn is the README's, over HTTP
 thread of one of 1,500 users. Three P0 turns a second, of 5 tokens, run beside all but `burst` and `short`.
 They use the entrance for critical work, except in `ordinary-port`, and on a checkout that has none.
 
-- `capacity_per_s`, or C: the highest goodput of a series of rising rates. Tasks with a deadline have their own C.
+- `capacity_per_s`, or C: the highest steady goodput of a series of rising rates. Tasks with a deadline have their own.
 - `goodput`: whole replies that began and ended within 2 s of the model's, per second, over our C.
 - `offered`, `accepted`, `refusals`: the ordinary users' turns, those that were not refused, and the refused requests.
 - `accepted_in_a_second`: the fewest and the most, which differ widely if turns are admitted in waves.
@@ -14,10 +14,13 @@ They use the entrance for critical work, except in `ordinary-port`, and on a che
 - `p0_calls`, `p0_rise_ms`: the number of P0 turns, and the longest delay of those in the load's first five seconds.
 - `timely_tasks`, `refused_tasks`, `late_tasks`: what became of the tasks with a deadline. The late ones were accepted.
 - `last_token_ms`: how much later a reply ended than it would have with the model alone.
+- `clients_core_percent`: how busy the core of the clients, the model and the proxy was.
+- `lowered_multiple`: the multiple of C at which a scenario ran, if its own kept that core over 85 % busy.
 - `harness_lag_ms`: how late the clients sent their turns. If it is high, the run has measured the harness.
 - `cores`: the CPU time of each kind of process, for each second of arrivals. The master and the peer are `other`.
 - `memory_mib`: the most resident memory of each kind. A shared page counts in each process.
 - `spin_ms`: the CPU time of a fixed piece of work on the server's core, just before. It shows the machine's speed.
+  See host/speed.py for the longer measurements that decide whether a scenario is repeated.
 - `turns_per_s`, `background_per_s`: the short turns, or the tasks of a backlog, that ended during the arrivals.
 - `messages`, `replies`, `ack_ms`: what was sent to a channel, what came back whole, and how long the webhook took.
 - `reply_rate`: those replies per second, from the first message to the last reply, over C.
@@ -30,10 +33,11 @@ A scenario of over a minute also shows the peak memory of each minute. Use `--se
 from __future__ import annotations
 
 import gc
+import math
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
@@ -42,14 +46,16 @@ from typing import Any
 import uvloop
 
 from coordinator.common.runtime.open_files import raise_open_file_limit
-from tools.benchmarks.overload import background, channel, deadlines
+from tools.benchmarks.host.slowdown import cpu_share
+from tools.benchmarks.host.speed import Repeats
+from tools.benchmarks.overload import background, channel, clients_core, deadlines
 from tools.benchmarks.overload.capacity import find_capacity
 from tools.benchmarks.overload.cores import pinned, usable_cores
 from tools.benchmarks.overload.load import P0_PER_S, Load, Trial, burst, offer, short_turns
 from tools.benchmarks.overload.proxy import behind_proxy
-from tools.benchmarks.overload.report import Report
+from tools.benchmarks.overload.report import Quantity, Report
 from tools.benchmarks.overload.servers import TOPOLOGIES, Server, Setup, our_server, peer_server
-from tools.benchmarks.result import OURS, Emit
+from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.stream.systems import PEER
 from tools.dev.environment import ROOT
 from tools.dev.models import api_server
@@ -60,6 +66,9 @@ OPTIONS = ("topology", "capacity", "seconds", "src")
 MULTIPLES = {"0.6": 0.6, "1": 1.0, "2": 2.0, "5": 5.0, "10": 10.0}
 """The scenarios on the curve, and their offered load over the capacity."""
 FIRST_RATE_PER_S = 20.0
+SEARCH_RAMP_SHARE = 0.4
+"""The part of a search's trial that does not count. An idle server admits more than it can sustain, and at first lets
+turns wait as in a burst. That would add up to two fifths to a trial's goodput, or make its turns late."""
 P0_CALLS = 300
 SCENARIO_S = P0_CALLS / P0_PER_S
 """More calls a second would be quicker, but would add to the load, and meet the same few pauses."""
@@ -129,24 +138,26 @@ class Plan:
     seconds: float | None = None
     """The length of every scenario, instead of its own."""
     src: Path = ROOT
-    search_trial_s: float = 16
+    p0_per_s: float = P0_PER_S
+    repeats: Repeats = field(default_factory=Repeats)
+    search_trial_s: float = 20
     """In less time, a queue absorbs more of an excess, and C comes out higher."""
     searches_peer: bool = True
 
 
 def run(emit: Emit, **options: Any) -> None:
-    """Measure every scenario, in about 55 minutes."""
+    """Measure every scenario, in about an hour, without repeats."""
     _run(emit, replace(Plan(tuple(SCENARIOS)), **options))
 
 
 def run_default(emit: Emit, **options: Any) -> None:
-    """Measure the curve, in about 18 minutes."""
+    """Measure the curve, in about 18 minutes, without repeats."""
     _run(emit, replace(Plan(tuple(MULTIPLES)), **options))
 
 
 def run_quick(emit: Emit, **options: Any) -> None:
     """Measure two points of the curve with a rough C and few P0 turns, in about two minutes."""
-    plan = Plan(("0.6", "5"), seconds=6, search_trial_s=6, searches_peer=False)
+    plan = Plan(("0.6", "5"), seconds=6, repeats=Repeats(0), search_trial_s=6, searches_peer=False)
     _run(emit, replace(plan, **options))
 
 
@@ -160,9 +171,12 @@ def _run(emit: Emit, plan: Plan) -> None:
     server_cores = cores[-1:] if topology.is_pinned else cores
     raise_open_file_limit()
     gc.disable()  # A collection would pause every client at once. There is one before each scenario.
-    with pinned(harness_cores), api_server(MODEL) as model_url:
-        setup = Setup(topology=topology, cores=server_cores, model_url=model_url, source=plan.src.resolve())
-        uvloop.run(_Run(emit, plan, setup).measure())
+    try:
+        with pinned(harness_cores), api_server(MODEL) as model_url:
+            setup = Setup(topology=topology, cores=server_cores, model_url=model_url, source=plan.src.resolve())
+            uvloop.run(_Run(emit, plan, setup).measure())
+    finally:
+        gc.enable()
 
 
 def _check(plan: Plan) -> None:
@@ -213,37 +227,76 @@ class _Run:
         await self._run_scenarios(PEER, idle_server, names)
 
     async def _measure_capacity(self, system: str, idle_server: IdleServer, work: Work) -> float:
+        metric = "capacity_per_s" if work is Work.TURNS else f"{work.name.lower()}_capacity_per_s"
+        params = {"topology": self._plan.topology}
+        for emit in self._attempts(system, {**params, "search": work.value}):
+            capacity_per_s = round(await self._search(system, idle_server, work), 1)
+            print(f"{system} capacity for {work}: {capacity_per_s}", file=sys.stderr)
+            emit(system, metric, capacity_per_s, "1/s", params)
+        return capacity_per_s
+
+    async def _search(self, system: str, idle_server: IdleServer, work: Work) -> float:
+        p0_per_s = self._plan.p0_per_s
+        trial_s = self._plan.search_trial_s
+
         async def goodput_at(rate_per_s: float) -> float:
             async with idle_server() as server:
-                trial = Trial(server, capacity_per_s=rate_per_s, duration_s=self._plan.search_trial_s)
+                trial = Trial(server, capacity_per_s=rate_per_s, duration_s=trial_s, p0_per_s=p0_per_s)
                 report = await offer(Load(1), trial)
-            print(f"{system} search at {rate_per_s:.1f}/s: {report.describe()}", file=sys.stderr)
-            return report.goodput_per_s
+            steady_per_s = report.goodput_after(SEARCH_RAMP_SHARE * trial_s)
+            heading = f"{system} search at {rate_per_s:.1f}/s, {steady_per_s:.1f}/s in time after the ramp"
+            print(f"{heading}: {report.describe()}", file=sys.stderr)
+            return steady_per_s
 
         if work is Work.TURNS:
-            capacity_per_s = await find_capacity(goodput_at, first_rate_per_s=FIRST_RATE_PER_S)
-        else:
-            async with idle_server() as server:
-                capacity_per_s = await deadlines.measure_capacity(server)
-
-        capacity_per_s = round(capacity_per_s, 1)
-        print(f"{system} capacity for {work}: {capacity_per_s}", file=sys.stderr)
-        metric = "capacity_per_s" if work is Work.TURNS else f"{work.name.lower()}_capacity_per_s"
-        self._emit(system, metric, capacity_per_s, "1/s", {"topology": self._plan.topology})
-        return capacity_per_s
+            return await find_capacity(goodput_at, first_rate_per_s=FIRST_RATE_PER_S * cpu_share())
+        async with idle_server() as server:
+            return await deadlines.measure_capacity(server, p0_per_s=p0_per_s)
 
     async def _run_scenarios(self, system: str, idle_server: IdleServer, names: Sequence[str]) -> None:
         for name in names:
-            scenario = SCENARIOS[name]
-            if scenario.work not in self._capacities_per_s:
-                self._capacities_per_s[scenario.work] = await self._measure_capacity(system, idle_server, scenario.work)
-            async with AsyncExitStack() as stack:
-                server = await stack.enter_async_context(idle_server())
-                if scenario.proxy:
-                    server = await stack.enter_async_context(behind_proxy(scenario.proxy, server))
-                capacity_per_s = self._capacities_per_s[scenario.work]
-                own_duration_s = BRIEF_S if system == PEER else scenario.duration_s
-                duration_s = self._plan.seconds or own_duration_s
-                report = await scenario.run(Trial(server, capacity_per_s=capacity_per_s, duration_s=duration_s))
+            work = SCENARIOS[name].work
+            if work not in self._capacities_per_s:
+                self._capacities_per_s[work] = await self._measure_capacity(system, idle_server, work)
+            params = {"topology": self._plan.topology, "scenario": name}
+            for emit in self._attempts(system, params):
+                report = await self._run_within_clients_core(system, idle_server, name)
+                report.emit(emit, system, params)
+
+    def _attempts(self, system: str, params: Params) -> Iterator[Emit]:
+        return self._plan.repeats.attempts(self._emit, system, params, cores=self._setup.cores)
+
+    async def _run_within_clients_core(self, system: str, idle_server: IdleServer, name: str) -> Report:
+        """Run a scenario, and again at lower multiples while it keeps the clients' core too busy."""
+        multiple_max = math.inf
+        while True:
+            report = await self._run_once(system, idle_server, SCENARIOS[name], multiple_max=multiple_max)
+            lower = None
+            if self._setup.topology.is_pinned:
+                busy = clients_core.busy_share(report.cores, available=cpu_share())
+                report.own_values["clients_core_percent"] = Quantity(round(100 * busy), "%")
+                lower = clients_core.lower_multiple(report.multiple, busy=busy)
+            if math.isfinite(multiple_max):
+                report.own_values["lowered_multiple"] = Quantity(multiple_max, "C")
             print(f"{system} {name}: {report.describe()}", file=sys.stderr)
-            report.emit(self._emit, system, {"topology": self._plan.topology, "scenario": name})
+            if lower is None:
+                return report
+            print(f"{name}: the clients' core was too busy; running it at {lower:g} C instead", file=sys.stderr)
+            multiple_max = lower
+
+    async def _run_once(
+        self, system: str, idle_server: IdleServer, scenario: Scenario, *, multiple_max: float
+    ) -> Report:
+        async with AsyncExitStack() as stack:
+            server = await stack.enter_async_context(idle_server())
+            if scenario.proxy:
+                server = await stack.enter_async_context(behind_proxy(scenario.proxy, server))
+            own_duration_s = BRIEF_S if system == PEER else scenario.duration_s
+            trial = Trial(
+                server,
+                capacity_per_s=self._capacities_per_s[scenario.work],
+                duration_s=self._plan.seconds or own_duration_s,
+                p0_per_s=self._plan.p0_per_s,
+                multiple_max=multiple_max,
+            )
+            return await scenario.run(trial)

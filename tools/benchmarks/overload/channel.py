@@ -89,7 +89,8 @@ class _Service:
                 acks_s.append(time.monotonic() - due_s)
 
         flood_s = FLOOD_TIME_SHARE * report.duration_s
-        times_s = arrival_times(FLOOD_MULTIPLE * capacity_per_s, begun_s=report.begun_s, duration_s=flood_s)
+        rate_per_s = self._trial.rate_per_s(FLOOD_MULTIPLE, report)
+        times_s = arrival_times(rate_per_s, begun_s=report.begun_s, duration_s=flood_s)
         await asyncio.gather(*map(send, itertools.cycle(self._senders), times_s))
         replies = await self._take_replies(len(acks_s))
 

@@ -12,6 +12,8 @@ from contextlib import contextmanager, suppress
 
 import psutil
 
+from tools.benchmarks.host import taker
+
 GATEWAY_MODULE = "worker_agent.tasks.gateway.process"
 
 
@@ -103,6 +105,8 @@ def _cpu_times_s() -> dict[psutil.Process, float]:
 
 
 def _harness_kind(process: psutil.Process) -> str:
+    if taker.__file__ in process.cmdline():
+        return "taken"
     return "proxy" if process.name() in ("haproxy", "nginx") else "harness"
 
 

@@ -50,7 +50,7 @@ class _Tasks:
         return sum(each < end_s for each in self.timely_s) / report.duration_s
 
 
-async def measure_capacity(server: Server) -> float:
+async def measure_capacity(server: Server, *, p0_per_s: float) -> float:
     """Return the goodput per second of callers who each wait for their result."""
     tasks = _Tasks(server)
 
@@ -61,7 +61,8 @@ async def measure_capacity(server: Server) -> float:
     async def call(report: Report) -> None:
         await asyncio.gather(*(repeat(report) for _ in range(CALLERS)))
 
-    report = await offer(ONLY_P0, Trial(server, capacity_per_s=1, duration_s=CAPACITY_TRIAL_S), beside=call)
+    trial = Trial(server, capacity_per_s=1, duration_s=CAPACITY_TRIAL_S, p0_per_s=p0_per_s)
+    report = await offer(ONLY_P0, trial, beside=call)
     return tasks.goodput_per_s(report)
 
 
@@ -70,7 +71,7 @@ async def overload(multiple: float, trial: Trial) -> Report:
     tasks = _Tasks(trial.server)
 
     async def submit(report: Report) -> None:
-        rate_per_s = multiple * trial.capacity_per_s
+        rate_per_s = trial.rate_per_s(multiple, report)
         async with asyncio.TaskGroup() as group:
             for due_s in arrival_times(rate_per_s, begun_s=report.begun_s, duration_s=report.duration_s):
                 await sleep_until(due_s)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, closing
@@ -62,6 +63,15 @@ class Trial:
     server: Server
     capacity_per_s: float
     duration_s: float
+    p0_per_s: float = P0_PER_S
+    multiple_max: float = math.inf
+    """What the clients' core can offer."""
+
+    def rate_per_s(self, multiple: float, report: Report) -> float:
+        """Return the rate to offer for a multiple of the capacity, and note that multiple in the report."""
+        multiple = min(multiple, self.multiple_max)
+        report.multiple = max(report.multiple, multiple)
+        return multiple * self.capacity_per_s
 
 
 async def offer(load: Load, trial: Trial, beside: Beside | None = None) -> Report:
@@ -152,14 +162,14 @@ async def _watch_memory(server: Server, report: Report) -> None:
 def _plan(load: Load, trial: Trial, report: Report) -> None:
     server = trial.server
     times_s = partial(arrival_times, begun_s=report.begun_s, duration_s=trial.duration_s)
-    for due_s in times_s(load.multiple * trial.capacity_per_s):
+    for due_s in times_s(trial.rate_per_s(load.multiple, report)):
         turn = Turn(next(server.users), due_s, task=load.task, tokens=load.tokens, think_s=load.think_s)
         if load.retries_at_once:
             turn.retry_until_s = min(due_s + RETRY_S, report.begun_s + trial.duration_s)
         report.turns.append(turn)
-    for due_s in times_s(load.flood_multiple * trial.capacity_per_s):
+    for due_s in times_s(trial.rate_per_s(load.flood_multiple, report)):
         report.flood_turns.append(Turn(server.flooder, due_s))
-    for due_s in times_s(P0_PER_S):
+    for due_s in times_s(trial.p0_per_s):
         report.p0_turns.append(Turn(next(server.callers), due_s, task="urgent", tokens=P0_TOKENS))
 
 

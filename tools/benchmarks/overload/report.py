@@ -30,6 +30,8 @@ class Report:
     begun_s: float
     duration_s: float
     spin_ms: float
+    multiple: float = 0
+    """The heaviest load that was offered, over its capacity."""
     turns: list[Turn] = field(default_factory=list)
     """Those of the ordinary users, which the results are about."""
     p0_turns: list[Turn] = field(default_factory=list)
@@ -46,7 +48,12 @@ class Report:
     @property
     def goodput_per_s(self) -> float:
         """The rate of whole replies that began and ended in time."""
-        return sum(map(_is_timely, self.turns)) / self.duration_s
+        return self.goodput_after(0)
+
+    def goodput_after(self, ramp_s: float) -> float:
+        """Return the goodput per second without the turns of the first `ramp_s`."""
+        later = [turn for turn in self.turns if turn.sent_s >= self.begun_s + ramp_s]
+        return sum(map(_is_timely, later)) / (self.duration_s - ramp_s)
 
     def failures(self) -> Counter[str]:
         """Count the lost work by its reason."""

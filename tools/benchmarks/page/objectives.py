@@ -5,15 +5,15 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import NamedTuple
 
-from tools.benchmarks.availability.load import RECOMMENDED
+from tools.benchmarks.availability.load import RECOMMENDED, REQUESTS_MIN
 from tools.benchmarks.page import availability, overload, scaling, targets
 from tools.benchmarks.page.selection import Selection
 from tools.benchmarks.page.tables import NO_RESULT, ZERO, cell, table
 
-REQUESTS_MIN = 30_000
-"""If none of so many is bad, 99.99 % is shown with a confidence of 95 %."""
 LATENCY_LOADS = ("chat", "compute")
 """The two kinds of load at the same need. The half-size instances of the large pool take twice as long to start."""
+UTILIZATION_LOADS = ("chat-10", "compute")
+"""The two kinds of load must both be there. Every other pool that was measured counts too."""
 UTILIZATION_MIDDLE_PERCENT = 70
 """The middle of the target. The pool that is furthest from it is the worst."""
 
@@ -35,19 +35,50 @@ class Finding(NamedTuple):
     """One short phrase. The objective's section of the page has the rest."""
 
 
+class Objective(NamedTuple):
+    """One of the five."""
+
+    name: str
+    target: str
+    section: str
+    """Where the page shows the record of its benchmark."""
+
+
+OBJECTIVES = (
+    Objective("Horizontal scaling", "1 to 100+ instances", "large-fleets"),
+    Objective("Response time", "Under 500 ms for critical work", "overload"),
+    Objective("Availability", "99.99 %", "availability"),
+    Objective("Autoscaling latency", "Under 60 s", "autoscaling"),
+    Objective("Utilization", "60 to 80 %", "autoscaling"),
+)
+
+
+def instances_target(*, is_halved: bool) -> int:
+    """Return how many instances must take work. They all share the machine, so half of it needs half as many."""
+    return targets.INSTANCES_MIN // 2 if is_halved else targets.INSTANCES_MIN
+
+
+def findings(run: Selection, *, is_halved: bool = False) -> list[Finding]:
+    """Evaluate a run, in the order of OBJECTIVES."""
+    return [
+        _horizontal_scaling(run, instances_min=instances_target(is_halved=is_halved)),
+        _response_time(run),
+        _availability(run),
+        _autoscaling_latency(run),
+        _utilization(run),
+    ]
+
+
 def objectives(run: Selection, *, page: str = "") -> str:
     """Return the table. `page` is the path to the page of benchmarks, for a table that is shown elsewhere."""
     rows = [
-        [f"[Horizontal scaling]({page}#large-fleets)", "1 to 100+ instances", *_horizontal_scaling(run)],
-        [f"[Response time]({page}#overload)", "Under 500 ms for critical work", *_response_time(run)],
-        [f"[Availability]({page}#availability)", "99.99 %", *_availability(run)],
-        [f"[Autoscaling latency]({page}#autoscaling)", "Under 60 s", *_autoscaling_latency(run)],
-        [f"[Utilization]({page}#autoscaling)", "60 to 80 %", *_utilization(run)],
+        [f"[{objective.name}]({page}#{objective.section})", objective.target, *finding]
+        for objective, finding in zip(OBJECTIVES, findings(run), strict=True)
     ]
     return table(["Objective", "Target", "Result", "Verdict", "Condition"], rows)
 
 
-def _horizontal_scaling(run: Selection) -> Finding:
+def _horizontal_scaling(run: Selection, *, instances_min: int) -> Finding:
     condition = "Mostly idle, on one machine, at ten requests a second"
     fleet = run.benchmark("fleet")
     working = fleet.value("instances_with_work")
@@ -56,7 +87,7 @@ def _horizontal_scaling(run: Selection) -> Finding:
         return Finding(NO_RESULT, Verdict.NOT_SHOWN, condition)
     if failed or fleet.values("not_completed"):
         verdict = Verdict.MISSED
-    elif targets.INSTANCES.is_missed_by(working):
+    elif working < instances_min:
         verdict = Verdict.NOT_SHOWN
     else:
         verdict = Verdict.MET
@@ -129,7 +160,7 @@ def _utilization(run: Selection) -> Finding:
     is_outside_band = any(targets.UTILIZATION_PERCENT.is_missed_by(each) for each in percents)
     if is_outside_band or targets.NOT_IN_TIME_PERCENT.is_missed_by(not_in_time):
         verdict = Verdict.MISSED
-    elif len(percents) < len(scaling.LOAD_LABELS):
+    elif not all(results.values("settled_utilization_percent", load=load) for load in UTILIZATION_LOADS):
         verdict = Verdict.NOT_SHOWN
     else:
         verdict = Verdict.MET

@@ -3,7 +3,7 @@
 from tools.benchmarks.page.tables import Target
 
 # The five objectives
-INSTANCES = Target(low=100)
+INSTANCES_MIN = 100
 CRITICAL_MS = Target(high=500)
 AVAILABILITY_PERCENT = Target(low=99.99)
 NEW_CAPACITY_S = Target(high=60)

@@ -10,6 +10,7 @@ from pathlib import Path
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.options import DAY_S
 from coordinator.fleet.scaling.autoscaling.simulation.trace import read_trace
+from tools.benchmarks.host.speed import Repeats
 from tools.benchmarks.result import OURS, Emit
 from tools.benchmarks.scaling import forecast, limited_pool, policies, reaction, rise, summary
 from tools.benchmarks.scaling.leader_cost import measure_leader_cost
@@ -21,20 +22,26 @@ TRACE_DAYS_MAX = 15
 
 def run(emit: Emit, scenarios: Sequence[str] = SCENARIOS) -> None:
     """Take about 13 minutes for each rise."""
-    _measure(emit, scenarios, duration_s=summary.SETTLED.end_s)
+    _measure(emit, scenarios, duration_s=summary.SETTLED.end_s, repeats=Repeats())
 
 
 def run_quick(emit: Emit, scenarios: Sequence[str] = SCENARIOS) -> None:
     """Show only the rise, in about two minutes for each."""
-    _measure(emit, scenarios, duration_s=summary.QUICK_S)
+    _measure(emit, scenarios, duration_s=summary.QUICK_S, repeats=Repeats(0))
 
 
-def _measure(emit: Emit, scenarios: Sequence[str], *, duration_s: float) -> None:
+def measure_rise(emit: Emit, name: str, *, duration_s: float, repeats: Repeats) -> None:
+    """Measure one of the rises. It needs root and cgroups."""
+    for attempt in repeats.attempts(emit, OURS, {"load": name}):
+        summary.report(attempt, name, rise.measure(rise.RISES[name], duration_s=duration_s))
+
+
+def _measure(emit: Emit, scenarios: Sequence[str], *, duration_s: float, repeats: Repeats) -> None:
     for scenario in scenarios:
         if scenario == "step":
             _measure_step(emit)
         elif limited_pool.can_limit_cpu():
-            summary.report(emit, scenario, rise.measure(rise.RISES[scenario], duration_s=duration_s))
+            measure_rise(emit, scenario, duration_s=duration_s, repeats=repeats)
         else:
             print(f"tools/bench: skipping the {scenario} scenario, which needs root and cgroups", file=sys.stderr)
 

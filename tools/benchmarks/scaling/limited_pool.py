@@ -15,6 +15,7 @@ from coordinator.common.config.sections.scaling import PoolScalingSettings, Scal
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.local.local_cluster import LocalCluster, wait_until
 from coordinator.local.machine import new_cluster
+from tools.benchmarks.scaling.app import CORES_VARIABLE
 from tools.benchmarks.turn.benchmark import scratch
 from tools.dev.environment import ROOT
 
@@ -113,6 +114,7 @@ def _try_to_remove(parent: Path) -> bool:
 
 def _provisioner(group: PoolGroup, directory: Path, instance_cores: float) -> ProvisionerSettings:
     variables = {
+        CORES_VARIABLE: str(instance_cores),
         "POOL_CGROUP": str(group.directory),
         "POOL_USAGE_CGROUP": str(group.usage_directory),
         "POOL_DIRECTORY": str(directory),

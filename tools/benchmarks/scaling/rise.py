@@ -12,6 +12,7 @@ import uvloop
 
 from coordinator.client import AsyncClusterClient
 from coordinator.local.local_cluster import LocalCluster
+from tools.benchmarks.host.slowdown import cpu_share
 from tools.benchmarks.scaling import limited_pool
 from tools.benchmarks.scaling.limited_pool import POOL, PoolGroup
 from tools.benchmarks.scaling.loads import LOADS, USERS, Outcome, Send
@@ -23,6 +24,8 @@ FIRST_INTERVAL_S = 1.0
 QUIET_REQUESTS = 30
 QUIET_SHARE = 0.6
 """How full the one instance is while a request's cost is measured. On an emptier one, a turn costs more than later."""
+INSTANCE_CORES_MIN = 0.15
+"""With half of that, an instance had not started after about a minute."""
 SAMPLE_S = 1.0
 REQUEST_TIMEOUT_S = 120.0
 
@@ -35,6 +38,12 @@ class Rise(NamedTuple):
     need: float
     """The step is meant to need so many instances at the target utilization, whatever the speed of the machine."""
     instance_cores: float = 0.3
+
+    def within(self, share: float) -> Rise:
+        """Fit the pool into a share of the machine: by smaller instances if possible, and otherwise by fewer."""
+        instance_cores = max(INSTANCE_CORES_MIN, share * self.instance_cores)
+        need = self.need * share * self.instance_cores / instance_cores
+        return Rise(self.load, need=need, instance_cores=instance_cores)
 
 
 RISES = {
@@ -71,6 +80,7 @@ class Recording(NamedTuple):
     """What was observed from the rise on."""
 
     duration_s: float
+    instance_cores: float
     quiet_cpu_s_each: float
     """The CPU time of a request before the rise."""
     requests_per_s: float
@@ -82,6 +92,7 @@ class Recording(NamedTuple):
 
 def measure(rise: Rise, *, duration_s: float) -> Recording:
     """Start a cluster, and offer it the risen load for `duration_s`."""
+    rise = rise.within(cpu_share())
     with (
         api_server(PROVIDER) as provider_url,
         limited_pool.running(provider_url, instance_cores=rise.instance_cores) as (cluster, group),
@@ -115,6 +126,7 @@ async def _measure(cluster: LocalCluster, group: PoolGroup, *, rise: Rise, durat
         print(f"{plan.answer} {plan.basis}", file=sys.stderr)
     return Recording(
         duration_s=duration_s,
+        instance_cores=rise.instance_cores,
         quiet_cpu_s_each=cpu_s_each,
         requests_per_s=requests_per_s,
         requests=requests,

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from tools.benchmarks.result import OURS, Emit
 from tools.benchmarks.scaling.limited_pool import POOL
 from tools.benchmarks.scaling.loads import Outcome
-from tools.benchmarks.scaling.rise import RISES, Recording, Request, Sample
+from tools.benchmarks.scaling.rise import Recording, Request, Sample
 
 
 class Period(NamedTuple):
@@ -38,9 +38,9 @@ ENOUGH_PERCENT = 90.0
 def report(emit: Emit, scenario: str, recording: Recording) -> None:
     """Emit the results of one of RISES and, if the run was long enough, those of the periods after it."""
     params = {"load": scenario}
-    instance_cores = RISES[scenario].instance_cores
+    instance_cores = recording.instance_cores
     samples = recording.samples
-    has_settled = recording.duration_s >= SETTLED.end_s
+    has_settled = recording.duration_s > SETTLED.start_s
     steady = [each for each in samples if STEADY.includes(each.at_s)]
     settled = [each for each in samples if SETTLED.includes(each.at_s)]
     # During the rise, the CPU time includes the starts of instances.

@@ -1,0 +1,1 @@
+"""The machine that runs a benchmark: its speed, and a way to make it slower."""

@@ -1,0 +1,1 @@
+"""The parts of four benchmarks that decide the five objectives."""
