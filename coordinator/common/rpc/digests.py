@@ -45,22 +45,22 @@ class LeaderDigests:
         self._grant_due_s = math.inf
         self._listeners: set[Callable[[], None]] = set()
         self.on_change: Callable[[], None] = lambda: None
-        """Called when a digest is about to change. It must not read them at once."""
+        """Called when a digest has changed."""
 
     def announce(self, digests: Mapping[str, bytes], heartbeat_s: float) -> None:
         """Record the digests of a lease grant. The next grant is expected after `heartbeat_s`."""
-        announced = dict(digests)
-        if announced != self._digests:
-            self.on_change()
-        self._digests = announced
+        before = self._digests
+        self._digests = dict(digests)
         self._grant_due_s = asyncio.get_running_loop().time() + heartbeat_s
+        if self._digests != before:
+            self.on_change()
         for listener in self._listeners:
             listener()
 
     def amend(self, name: str, digest: bytes) -> None:
         """Record a digest that has changed since the last grant."""
-        self.on_change()
         self._digests[name] = digest
+        self.on_change()
         for listener in self._listeners:
             listener()
 

@@ -11,13 +11,13 @@ import asyncio
 import json
 import logging
 import time
+from abc import ABC, abstractmethod
 from collections import Counter, deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
-from typing import Protocol
 
 from google.protobuf.message import Message
 
@@ -46,10 +46,33 @@ _NAME_FIELDS = frozenset({"app", "id", "ids", "name", "names", "pool", "role", "
 _log = logging.getLogger(__name__)
 
 
-class Receiver(Protocol):
-    """Where a process's records go."""
+class Receiver(ABC):
+    """Where a process's records go. It limits each caller's refusals."""
 
-    def add(self, entry: AuditRecord) -> None: ...
+    def __init__(self) -> None:
+        self._refusals: Counter[str] = Counter()
+
+    @abstractmethod
+    def write(self, entry: AuditRecord) -> None:
+        """Take a record that is within the limit."""
+
+    def add(self, entry: AuditRecord) -> None:
+        """Write a record, unless its caller has had too many refusals."""
+        if entry.outcome != "denied":
+            self.write(entry)
+            return
+        if not self._refusals:
+            asyncio.get_running_loop().call_later(WINDOW_S, self._end_window)
+        self._refusals[entry.caller] += 1
+        if self._refusals[entry.caller] <= REFUSALS_MAX:
+            self.write(entry)
+
+    def _end_window(self) -> None:
+        for caller, count in self._refusals.items():
+            if count > REFUSALS_MAX:
+                details = f"{count - REFUSALS_MAX} more refusals within {WINDOW_S:g} s"
+                self.write(AuditRecord(caller=caller, outcome="denied", details=details))
+        self._refusals.clear()
 
 
 receivers: list[Receiver] = []
@@ -59,13 +82,8 @@ receivers: list[Receiver] = []
 def record(caller: str, action: str, outcome: str, details: str = "", peer: str = "") -> None:
     """Add a record to this process's audit log, if it has one. Call it on the event loop, and pass no secrets."""
     details = "".join(filter(str.isprintable, details[:TEXT_LENGTH_MAX]))
-    add(AuditRecord(caller=caller, action=action, outcome=outcome, details=details, peer=peer))
-
-
-def add(entry: AuditRecord) -> None:
-    """Like `record`, for a record that is complete."""
     for receiver in receivers:
-        receiver.add(entry)
+        receiver.add(AuditRecord(caller=caller, action=action, outcome=outcome, details=details, peer=peer))
 
 
 def refused(caller: str, action: str, reason: str, peer: str = "") -> None:
@@ -86,14 +104,14 @@ def summarize(request: object, prefix: str = "") -> Iterator[str]:
                 yield f"{prefix}{field.name}={str(value)[:64]}"
 
 
-class AuditLog:
+class AuditLog(Receiver):
     """The files in one directory. Receives the process's records between `open` and `close`."""
 
     def __init__(self, directory: Path, daemon_id: str) -> None:
+        super().__init__()
         self._directory = directory
         self._daemon_id = daemon_id
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="audit")
-        self._refusals: Counter[str] = Counter()
         self._unwritten: dict[str, deque[str]] = {}
         """By kind: the lines of this event loop iteration, which share one write."""
 
@@ -109,17 +127,6 @@ class AuditLog:
             self._flush()
             await asyncio.wait([asyncio.wrap_future(self._thread.submit(self._thread.shutdown, False))], timeout=1)
 
-    def add(self, entry: AuditRecord) -> None:
-        """Queue a record, unless its caller has had too many refusals."""
-        if entry.outcome != "denied":
-            self._queue(_KIND_OF_ACTION.get(entry.action, "changes"), entry)
-            return
-        if not self._refusals:
-            asyncio.get_running_loop().call_later(WINDOW_S, self._end_window)
-        self._refusals[entry.caller] += 1
-        if self._refusals[entry.caller] <= REFUSALS_MAX:
-            self._queue("refusals", entry)
-
     async def read(self, limit: int, kind: str = "") -> list[AuditRecord]:
         """Return the newest records of one kind or all, oldest first."""
         self._flush()
@@ -129,14 +136,8 @@ class AuditLog:
                 records += await asyncio.wrap_future(self._thread.submit(self._read, each, limit))
         return sorted(records, key=lambda entry: entry.time_unix_ms)[-limit:]
 
-    def _end_window(self) -> None:
-        for caller, count in self._refusals.items():
-            if count > REFUSALS_MAX:
-                details = f"{count - REFUSALS_MAX} more refusals within {WINDOW_S:g} s"
-                self._queue("refusals", AuditRecord(caller=caller, outcome="denied", details=details))
-        self._refusals.clear()
-
-    def _queue(self, kind: str, entry: AuditRecord) -> None:
+    def write(self, entry: AuditRecord) -> None:
+        kind = "refusals" if entry.outcome == "denied" else _KIND_OF_ACTION.get(entry.action, "changes")
         entry.time_unix_ms, entry.daemon = time.time_ns() // 1_000_000, self._daemon_id
         if not self._unwritten:
             asyncio.get_running_loop().call_soon(self._flush)

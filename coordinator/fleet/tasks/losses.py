@@ -134,9 +134,13 @@ def private_objects(model: Any) -> dict[str, Any]:
 
 
 def lost_objects(model: Any, copy: Any) -> list[str]:
-    """Return the names of a model's `private_objects` that its class has not rebuilt in a copy."""
+    """Return the private attributes in which a copy would differ from a model, apart from `private_data`.
+
+    Those are the objects that its class has not rebuilt, and the attributes that an earlier copy has lost.
+    """
     rebuilt = _private_attributes(copy)
-    return [name for name, value in private_objects(model).items() if not _can_replace(rebuilt.get(name), value)]
+    lost = [name for name, value in private_objects(model).items() if not _can_replace(rebuilt.get(name), value)]
+    return lost + [name for name in rebuilt if name not in _private_attributes(model)]
 
 
 def _can_replace(new: object, old: object) -> bool:
@@ -145,8 +149,10 @@ def _can_replace(new: object, old: object) -> bool:
     if not _compares_by_value(old):
         return True  # A new lock or client is as good.
     try:
-        return (new == old) is not False
-    except RecursionError, ValueError:  # A link to the model's parent, or a list of arrays.
+        return (new == old) is True  # An array does not compare to a bool.
+    except ValueError:
+        return False
+    except RecursionError:  # It links back to the model, so its class has set it.
         return True
 
 
@@ -156,7 +162,7 @@ def _compares_by_value(value: object) -> bool:
 
 def _private_attributes(model: Any) -> dict[str, Any]:
     # LiteLLM keeps the request's API key there, and its own code needs these attributes to have their defaults.
-    if type(model).__module__.startswith("litellm."):
+    if any(each.__module__.startswith("litellm.") for each in type(model).__mro__):
         return {}
     return model.__pydantic_private__ or {}
 

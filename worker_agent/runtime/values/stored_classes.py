@@ -181,7 +181,8 @@ class ModelShape(NamedTuple):
 
 
 def _lost_private_objects(model: BaseModel) -> list[str]:
-    if not private_objects(model) or not refuses_losses.get():
+    lacks_some = len(model.__pydantic_private__ or ()) < len(model.__private_attributes__)
+    if not (lacks_some or private_objects(model)) or not refuses_losses.get():
         return []
     return lost_objects(model, _construct(type(model), model.model_fields_set, vars(model)))
 

@@ -18,6 +18,7 @@ class CriticalRouter(TaskRouter):
     async def submit(self, submission: TaskSubmission) -> SubmitOutcome:
         catalog = await self.catalog.get(lambda each: model.defines_all(each, [submission]))
         priority = submission.priority or model.declared_priority(catalog, submission.name)
+        priority = max(priority, self._priority_max) if priority else priority  # A token may lower the class.
         # The owner has the error for an unknown task.
         if priority != TASK_PRIORITY_P0 and model.defines_all(catalog, [submission]):
             raise InvalidRequest(

@@ -1,15 +1,16 @@
 """Open a worker's HTTP ports: the gateway, and beside shards also the critical entrance.
 
 A worker with shards serves its gateway from a process of its own (process/), and the critical entrance itself. A
-stateless instance has no owners to protect, and serves its gateway itself. So does Windows, which has no nice values.
+stateless instance has no owners to protect, and serves its gateway itself. So does any worker outside Linux, where
+we set no priorities.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import socket
+import sys
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
@@ -67,11 +68,12 @@ class HttpPorts:
         for kind in ("gateway", "critical"):
             if kind in context.endpoints:
                 await self._bind(stack, kind)
-        if os.name == "posix" and not context.settings.stateless:
+        if sys.platform == "linux" and not context.settings.stateless:
             self._supervisor = GatewaySupervisor(
                 self._sockets["gateway"],
                 is_shared=context.share is not None,
                 accept_link=context.links.accept_child,
+                tokens=self._tokens,
                 unserved=self._unserved,
                 close_timeout_s=LINGER_S + 2 * context.settings.stop_grace_s,
             )
@@ -139,6 +141,8 @@ class HttpPorts:
             certificate_files=(str(files.ca), str(files.certificate), str(files.key)) if files else None,
             grpc_address=context.links.own_address,
             link_methods=list(context.links.methods),
+            is_shared=context.share is not None,
+            tokens=self._tokens.table.SerializeToString(),
             view=view,
         )
 
@@ -155,7 +159,8 @@ class HttpPorts:
             digests=digests,
             grant_due_s=grant_due_s + UPDATE_INTERVAL_S,  # The next grant reaches it with the next update.
             certificate_generation=context.credentials.generation() if context.credentials else 0,
-            log_level=logging.getLogger().level,
+            link_slowdown=context.links.slowdown(),
+            log_level=logging.getLevelName(logging.getLogger().level).lower(),
         )
 
     @property
@@ -165,8 +170,7 @@ class HttpPorts:
 
     def fill_metrics(self, metrics: NodeMetrics) -> None:
         """Describe the gateway's own process, if there is one."""
-        if self._supervisor in self._serving and self._context.cluster_version() >= GATEWAY_STATUS_VERSION:
-            assert self._supervisor is not None
+        if self._supervisor and self._context.cluster_version() >= GATEWAY_STATUS_VERSION:
             metrics.gateway.CopyFrom(self._supervisor.status)
 
     async def leave(self) -> None:

@@ -111,13 +111,13 @@ class Gateway:
         self.router = application.router
         """The table of routes, apart from the app's webhooks."""
         stop_timeout_s = settings.stop_grace_s + STOP_TIMEOUT_S
-        self._listener = HttpListener(application, PUBLIC_PORT, audit.refused, stop_timeout_s, self._tls)
+        self.listener = HttpListener(application, PUBLIC_PORT, audit.refused, stop_timeout_s, self._tls)
 
     async def start(self, sockets: Sequence[socket.socket]) -> None:
         """Serve bound sockets. Raises CoordinatorError if another process listens at their address."""
         host, port, *_ = sockets[0].getsockname()
         try:
-            await self._listener.serve(sockets)
+            await self.listener.serve(sockets)
         except OSError as error:
             raise CoordinatorError(
                 f"cannot listen at {join_address(host, port)} ({error.strerror}); free the port"
@@ -133,7 +133,7 @@ class Gateway:
         """Stop listening, and give open requests `stop_grace_s` to finish. Idempotent."""
         self._calls.hand_over()
         release = asyncio.get_running_loop().call_later(self._settings.stop_grace_s, self._routes.release_waiters)
-        await self._listener.close()
+        await self.listener.close()
         release.cancel()
 
     @property

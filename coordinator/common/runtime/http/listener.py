@@ -179,6 +179,12 @@ class HttpListener:
         )
         await self._runner.setup()
         self._is_closing = False
+        self.start_accepting()
+
+    def start_accepting(self) -> None:
+        """Undo `stop_accepting`. Idempotent."""
+        if self._acceptors or self._is_closing:
+            return
         for each in self._sockets:
             self._acceptors.spawn(
                 accept_forever(
@@ -190,10 +196,14 @@ class HttpListener:
                 )
             )
 
+    def stop_accepting(self) -> None:
+        """Leave new connections to the other processes that share the sockets."""
+        self._acceptors.cancel()
+
     async def close(self) -> None:
         """Stop listening, give open requests `stop_timeout_s` to finish, and close all connections. Idempotent."""
         self._is_closing = True
-        self._acceptors.cancel()
+        self.stop_accepting()
         await self._acceptors.wait()
         for each in self._sockets:
             with each, suppress(OSError):  # Closing would reset the connections that the kernel has accepted.

@@ -7,7 +7,7 @@ While the masters are unreachable, known tokens work until they expire.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from functools import cache
 
@@ -58,6 +58,8 @@ class TokenVerifier(TableCache):
         self._clock = clock
         self._started_ms = clock.wall_ms()
         self._identify_issued = identify_issued
+        self.table = SyncTokensResponse()
+        """The tokens as they were last fetched."""
         self._by_hash: dict[bytes, Token] = {}
         self._by_key: dict[bytes, Token] = {}
         self._verified: LRUCache[bytes, user_tokens.Claims] = LRUCache(VERIFIED_MAX)
@@ -68,6 +70,16 @@ class TokenVerifier(TableCache):
         """Return the tokens that may be in use here and that are about to expire, the most urgent first."""
         uses = [TokenUse(token, self._used_ms.get(secret_hash)) for secret_hash, token in self._by_hash.items()]
         return find_expiring(uses, started_ms=self._started_ms, now_ms=self._clock.wall_ms())
+
+    def take_uses(self) -> dict[bytes, int]:
+        """Return and forget when each token was last presented, for `note_uses` in another process."""
+        uses_ms = self._used_ms
+        self._used_ms = {}
+        return uses_ms
+
+    def note_uses(self, uses_ms: Mapping[bytes, int]) -> None:
+        """Count tokens as presented here, at the times that `take_uses` has returned."""
+        self._used_ms.update({key: used_ms for key, used_ms in uses_ms.items() if key in self._by_hash})
 
     async def authorize(self, secret: str, method: str) -> Token:
         """Return a token if its role may call the given gRPC method. Raises like `identify`, or Forbidden."""
@@ -122,10 +134,15 @@ class TokenVerifier(TableCache):
                 _log.warning("cannot refresh tokens; using the cached ones: %s", error)
             raise
         if response.digest != self._digest:
-            self._digest = response.digest
-            self._by_hash = {token.secret_hash: Token.from_proto(token) for token in response.tokens}
-            self._by_key = {token.public_key: token for token in self._by_hash.values()}
-            self._used_ms = {key: used_ms for key, used_ms in self._used_ms.items() if key in self._by_hash}
+            self.load(response)
+
+    def load(self, table: SyncTokensResponse) -> None:
+        """Replace the tokens."""
+        self.table = table
+        self._digest = table.digest
+        self._by_hash = {token.secret_hash: Token.from_proto(token) for token in table.tokens}
+        self._by_key = {token.public_key: token for token in self._by_hash.values()}
+        self._used_ms = {key: used_ms for key, used_ms in self._used_ms.items() if key in self._by_hash}
 
 
 @cache

@@ -12,6 +12,7 @@ from typing import Annotated, Any, Literal, Self, cast
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
+import numpy
 import pytest
 from dateutil import tz  # type: ignore[import-untyped]
 from pydantic import (
@@ -672,13 +673,26 @@ def test_a_private_object_of_a_steps_result_is_missing_instead_of_reset(kind, is
     """The attributes that the class builds anew stay readable."""
     report = kind()
     setattr(report, name, value)
-    _, restored = ResultType.annotated(kind if is_annotated else Any).store(report, "it", 1_000)
-    with pytest.raises(AttributeError, match=f"{name} held an object"):
-        getattr(restored, name)
+    restored = report
+    for _ in ("a step returns it", "the next step passes it on"):
+        _, restored = ResultType.annotated(kind if is_annotated else Any).store(restored, "it", 1_000)
+        with pytest.raises(AttributeError, match=f"{name} held an object"):
+            getattr(restored, name)
     assert isinstance(restored._lock, asyncio.Lock)
     assert restored._pattern.pattern == "sales"
     setattr(restored, name, value)
     assert getattr(restored, name) is value
+
+
+class Measured(BaseModel):
+    _samples: Any = PrivateAttr(default_factory=lambda: numpy.zeros(2))
+
+
+def test_a_private_array_is_not_taken_for_its_default() -> None:
+    measured = Measured()
+    measured._samples[0] = 1
+    _, restored = ResultType.annotated(Measured).store(measured, "it", 1_000)
+    assert not hasattr(restored, "_samples")
 
 
 def test_a_model_with_extra_fields_keeps_its_private_data() -> None:

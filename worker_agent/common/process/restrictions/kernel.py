@@ -20,6 +20,8 @@ _MOUNT_SETATTR, _LANDLOCK_CREATE_RULESET, _LANDLOCK_ADD_RULE, _LANDLOCK_RESTRICT
 _AT_FDCWD, _AT_RECURSIVE, _MOUNT_ATTR_RDONLY = -100, 0x8000, 1
 _LANDLOCK_CREATE_RULESET_VERSION = _LANDLOCK_RULE_PATH_BENEATH = 1
 _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _SECCOMP_MODE_FILTER = 22, 38, 2
+_PR_SET_PDEATHSIG = 1
+_SIGKILL = 9
 _CAPABILITY_VERSION_3 = 0x20080522
 _MFD_CLOEXEC = 1
 
@@ -115,3 +117,8 @@ def set_read_only(path: str) -> None:
     """Make a mount and those beneath it read-only."""
     change = _u64(_MOUNT_ATTR_RDONLY, 0, 0, 0)
     _call("syscall", _MOUNT_SETATTR, _AT_FDCWD, os.fsencode(path), _AT_RECURSIVE, change, len(change), what=path)
+
+
+def die_with_parent() -> None:
+    """Have this process killed when the thread that has started it ends."""
+    _call("prctl", _PR_SET_PDEATHSIG, _SIGKILL, 0, 0, 0)

@@ -4,6 +4,7 @@ import signal
 import sys
 
 from coordinator.common.runtime.heap import without_garbage_collection
+from worker_agent.common.process.restrictions import kernel
 
 
 def main() -> None:
@@ -11,6 +12,7 @@ def main() -> None:
     # A service manager may signal every process of the worker. Only the worker knows when requests have drained.
     for name in ("SIGHUP", "SIGINT", "SIGTERM"):
         signal.signal(getattr(signal, name), signal.SIG_IGN)
+    kernel.die_with_parent()  # A process that hangs would not notice, and would keep the port.
     with without_garbage_collection():
         from worker_agent.tasks.gateway.process.child import run
 

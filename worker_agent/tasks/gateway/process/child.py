@@ -11,9 +11,11 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn, assert_never
 
+from coordinator.api.v1.token_pb2 import SyncTokensResponse
 from coordinator.client import AsyncClusterClient
 from coordinator.common.model import Clock, Monotonic, SystemClock, WallMs
 from coordinator.common.model.errors import ConfigError, CoordinatorError
+from coordinator.common.runtime import logs
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.entry_point import new_event_loop
 from coordinator.common.runtime.heap import collect_when_due, shorten_collections, trim_periodically
@@ -27,7 +29,15 @@ from worker_agent.common.link.relay import Relays
 from worker_agent.common.protocol.channel import RuntimeChannel
 from worker_agent.common.protocol.requests import Request, Response
 from worker_agent.tasks.gateway.process.forwarding import forward_records
-from worker_agent.tasks.gateway.process.protocol import Close, GatewayCommand, Leave, Listen, Update, WorkerView
+from worker_agent.tasks.gateway.process.protocol import (
+    Close,
+    GatewayCommand,
+    GatewayReport,
+    Leave,
+    Listen,
+    Update,
+    WorkerView,
+)
 from worker_agent.tasks.gateway.server import Gateway
 from worker_agent.tasks.rpc.authentication import Authentication
 
@@ -92,6 +102,8 @@ class _Child:
     def __init__(self, links_socket: socket.socket, listeners: list[socket.socket]) -> None:
         self.channel = RuntimeChannel(GatewayCommand, self._serve)
         self._links_socket = links_socket
+        links_socket.setblocking(False)
+        self._pause: asyncio.TimerHandle | None = None
         self._listeners = listeners
         self._unserved = Unserved()
         self._background = BackgroundTasks(lambda _, error: _log.error("background task failed", exc_info=error))
@@ -103,7 +115,9 @@ class _Child:
                 return command.respond(None)
             case Update():
                 self._update(command.view)
-                return command.respond(self._unserved.take_ms(asyncio.get_running_loop().time()))
+                self._accept_while_informed()
+                unserved_ms = self._unserved.take_ms(asyncio.get_running_loop().time())
+                return command.respond(GatewayReport(unserved_ms=unserved_ms, token_uses_ms=self._tokens.take_uses()))
             case Leave():
                 await self._gateway.leave()
                 return command.respond(None)
@@ -114,6 +128,8 @@ class _Child:
                 assert_never(command)
 
     async def _listen(self, command: Listen) -> None:
+        self._is_shared = command.is_shared
+        self._certificate_generation = command.view.certificate_generation
         self._credentials = None
         if command.certificate_files:
             self._credentials = tls.load(CertificateFiles(*map(Path, command.certificate_files)))
@@ -123,13 +139,15 @@ class _Child:
         self._update(command.view)
 
         authentication = Authentication(command.sign_in, self._client, SystemClock())
+        self._tokens = authentication.tokens
+        self._tokens.load(SyncTokensResponse.FromString(command.tokens))
         authentication.start_polling()
         for work in (self._follow_catalog(), self._follow_shard_map(), collect_when_due(), trim_periodically()):
             self._background.spawn(work)
         self._gateway = Gateway(
             command.settings,
             self._client,
-            authentication.tokens,
+            self._tokens,
             self._worker,
             credentials=self._credentials,
             clock=self._worker,
@@ -144,6 +162,7 @@ class _Child:
         client = AsyncClusterClient(command.view.masters, credentials=self._credentials)
         client.task_router.catalog.instance_id = command.settings.id
         links = Links(self._credentials, command.link_methods)
+        links.slowdown = lambda: self._worker.view.link_slowdown
         links.set_parent(command.grpc_address, self._open_link)
         shard_workers = partial(find_shard_workers, client.state_calls, SHARD_MAP_INTERVAL_S)
         relays = Relays(links, shard_workers, client.worker_connections.retire)
@@ -154,24 +173,33 @@ class _Child:
         """Return a new connection to the worker. It needs no TLS, because nobody else can have it."""
         near, far = socket.socketpair()
         with far:
-            socket.send_fds(self._links_socket, [b"L"], [far.fileno()], socket.MSG_DONTWAIT)
+            socket.send_fds(self._links_socket, [b"L"], [far.fileno()])
         return near
 
     def _update(self, view: WorkerView) -> None:
-        if view.certificate_generation != self._worker.view.certificate_generation:
-            self._background.spawn(self._reload_certificate())
+        if view.certificate_generation != self._certificate_generation:
+            self._background.spawn(self._reload_certificate(view.certificate_generation))
         self._worker.update(view)
         masters = self._client.master_connections
         masters.learn(view.masters)
         masters.digests.announce(view.digests, view.grant_due_s)
-        logging.getLogger().setLevel(view.log_level)
+        logs.set_level(view.log_level)
 
-    async def _reload_certificate(self) -> None:
+    async def _reload_certificate(self, generation: int) -> None:
         assert self._credentials is not None
-        try:
+        with suppress(ConfigError):  # The worker reports unusable files, and its next update tries again.
             await in_thread(self._credentials.reload)
-        except ConfigError as error:  # The files have changed again. The worker will say when they are usable.
-            _log.warning("cannot load the gateway's new certificate: %s", error)
+            self._certificate_generation = generation
+
+    def _accept_while_informed(self) -> None:
+        """Leave a shared port to the other workers once ours is silent. One failed health check counts for all."""
+        if not self._is_shared:
+            return
+        if self._pause:
+            self._pause.cancel()
+        listener = self._gateway.listener
+        listener.start_accepting()
+        self._pause = asyncio.get_running_loop().call_later(VIEW_AGE_S_MAX, listener.stop_accepting)
 
     # These tables are fetched in advance, so that requests are served while the masters are down.
 

@@ -10,7 +10,7 @@ from worker_agent.common.protocol.channel import RuntimeChannel
 from worker_agent.tasks.gateway.process.protocol import Audit, Log
 
 
-class _Forwarder(logging.Handler):
+class _LogForwarder(logging.Handler):
     def __init__(self, channel: RuntimeChannel) -> None:
         super().__init__()
         self._channel = channel
@@ -20,16 +20,27 @@ class _Forwarder(logging.Handler):
         line = Log(logger=record.name, level=record.levelno, text=record.getMessage(), traceback=traceback)
         self._channel.loop.call_soon_threadsafe(self._channel.note, line, 0)
 
-    def add(self, entry: AuditRecord) -> None:
+
+class _AuditForwarder(audit.Receiver):
+    def __init__(self, channel: RuntimeChannel) -> None:
+        super().__init__()
+        self._channel = channel
+
+    def write(self, entry: AuditRecord) -> None:
         self._channel.note(Audit(entry.SerializeToString()), 0)
 
 
 def forward_records(channel: RuntimeChannel) -> None:
     """Send all further log lines, warnings and audit records of this process over a channel."""
-    forwarder = _Forwarder(channel)
-    logging.getLogger().addHandler(forwarder)
+    logging.getLogger().addHandler(_LogForwarder(channel))
     logging.captureWarnings(True)
-    audit.receivers.append(forwarder)
+    audit.receivers.append(_AuditForwarder(channel))
+
+
+def write_record(forwarded: Audit) -> None:
+    """Add a record of the gateway process to this one's audit log. That process has limited the refusals."""
+    for receiver in audit.receivers:
+        receiver.write(AuditRecord.FromString(forwarded.record))
 
 
 def write_line(line: Log) -> None:

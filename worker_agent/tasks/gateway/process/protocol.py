@@ -28,7 +28,18 @@ class WorkerView:
     grant_due_s: float
     """The time until the leader is due to confirm `digests` again."""
     certificate_generation: int
-    log_level: int
+    link_slowdown: float
+    log_level: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class GatewayReport:
+    """What has happened at a gateway since its last report."""
+
+    unserved_ms: int
+    """See `Unserved.take_ms`."""
+    token_uses_ms: dict[bytes, int]
+    """See `TokenVerifier.take_uses`."""
 
 
 # From the worker
@@ -43,11 +54,15 @@ class Listen(Request[None]):
     """The paths of the CA, the certificate and the key; None in plaintext mode."""
     grpc_address: str
     link_methods: list[str]
+    is_shared: bool
+    """Whether the gateways of other workers accept from the same sockets."""
+    tokens: bytes
+    """The worker's `SyncTokensResponse`, because the masters send none while they have no leader."""
     view: WorkerView
 
 
-class Update(Request[int]):
-    """Take the worker's current state. Returns `Unserved.take_ms`."""
+class Update(Request[GatewayReport]):
+    """Take the worker's current state."""
 
     view: WorkerView
 

@@ -17,7 +17,6 @@ from typing import Any, assert_never, cast
 
 import psutil
 
-from coordinator.api.v1.access_pb2 import AuditRecord
 from coordinator.api.v1.session_pb2 import GatewayStatus
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.background import run_in_background
@@ -25,7 +24,7 @@ from coordinator.common.runtime.backoff import backoff_s
 from coordinator.common.runtime.processes import start_process
 from coordinator.common.runtime.sockets import accept_forever
 from coordinator.common.runtime.ticks import until_tick_s
-from coordinator.common.tls import audit
+from coordinator.features.auth.tokens.verifier import TokenVerifier
 from worker_agent.cluster.load.loops import LoopUse, read_loop_times
 from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.common.process import tree
@@ -35,7 +34,7 @@ from worker_agent.common.process.priority import GATEWAY_NICE, lower_session_pri
 from worker_agent.common.protocol.channel import ChannelClosed, RuntimeChannel
 from worker_agent.common.protocol.commands import AdmitCall, AnswerWebhook, RouteWebhook, VerifyWebhook
 from worker_agent.common.protocol.requests import Request, Response
-from worker_agent.tasks.gateway.process.forwarding import write_line
+from worker_agent.tasks.gateway.process.forwarding import write_line, write_record
 from worker_agent.tasks.gateway.process.protocol import (
     Audit,
     Close,
@@ -147,12 +146,14 @@ class GatewaySupervisor:
         *,
         is_shared: bool,
         accept_link: Callable[[socket.socket], None],
+        tokens: TokenVerifier,
         unserved: Unserved,
         close_timeout_s: float,
     ) -> None:
         self._listeners = listeners
         self._is_shared = is_shared
         self._accept_link = accept_link
+        self._tokens = tokens
         self._unserved = unserved
         self._close_timeout_s = close_timeout_s
         self._process: _Process | None = None
@@ -222,8 +223,12 @@ class GatewaySupervisor:
     async def _supervise(self) -> None:
         while True:
             assert self._process is not None
-            with suppress(ChannelClosed, psutil.Error):
+            try:
                 await self._keep_informed(self._process)
+            except ChannelClosed:
+                pass
+            except Exception:  # Nobody else would replace a process that gets no more updates.
+                _log.exception("cannot update the gateway process")
             down_since_s = asyncio.get_running_loop().time()
             self._is_serving = False
             self.loop_use = None
@@ -232,23 +237,29 @@ class GatewaySupervisor:
             restarts = self.status.restarts + 1
             self.status = GatewayStatus(restarts=restarts, last_exit=reason, exited_unix_ms=time.time_ns() // 1_000_000)
             await self._restart()
-            self._unserved.note(down_since_s)
+            if not self._is_shared:
+                self._unserved.note(down_since_s)
 
     async def _keep_informed(self, process: _Process) -> None:
-        """Update and measure a process until it fails. Raises ChannelClosed or psutil.Error."""
+        """Update and measure a process until it fails. Raises ChannelClosed."""
         loop = asyncio.get_running_loop()
-        measured = psutil.Process(process.id)
-        self.loop_use = LoopUse(read_loop_times(measured), time.monotonic())
         process.channel.on_closed = self.note_change
         while True:
             self._changed.clear()
-            unserved_ms = await process.call(Update(self._view()), SILENT_S_MAX)
-            if unserved_ms:
-                self._unserved.note(loop.time() - unserved_ms / 1000)
-            self.loop_use.observe(read_loop_times(measured), time.monotonic())
-            self.status.memory_bytes = measured.memory_info().rss
+            report = await process.call(Update(self._view()), SILENT_S_MAX)
+            if report.unserved_ms:
+                self._unserved.note(loop.time() - report.unserved_ms / 1000)
+            self._tokens.note_uses(report.token_uses_ms)
+            with suppress(OSError, psutil.Error):  # An overloaded worker may have no file descriptor left.
+                self._measure(psutil.Process(process.id))
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._changed.wait(), until_tick_s(UPDATE_INTERVAL_S))
+
+    def _measure(self, process: psutil.Process) -> None:
+        times = read_loop_times(process)
+        self.loop_use = self.loop_use or LoopUse(times, time.monotonic())
+        self.loop_use.observe(times, time.monotonic())
+        self.status.memory_bytes = process.memory_info().rss
 
     async def _restart(self) -> None:
         failures = 0
@@ -275,7 +286,7 @@ class GatewaySupervisor:
     async def _serve(self, _key: int, request: GatewayRequest) -> Response:
         match request:
             case Audit():
-                audit.add(AuditRecord.FromString(request.record))
+                write_record(request)
                 return request.respond(None)
             case Log():
                 write_line(request)

@@ -39,10 +39,9 @@ def critical_address(cluster: LocalCluster) -> str:
 
 
 @contextmanager
-def caller(cluster: LocalCluster, address: str, user: str = "") -> Iterator[httpx.Client]:
+def caller(cluster: LocalCluster, address: str, **scope: str) -> Iterator[httpx.Client]:
     """Each request has a new connection."""
-    scope = {"user": user} if user else {"allow_no_user": True}
-    token = cluster.client().tokens.create(uuid4().hex, **scope)
+    token = cluster.client().tokens.create(uuid4().hex, allow_no_user=not scope, **scope)
     with httpx.Client(
         base_url=f"http://{address}",
         headers={"Authorization": f"Bearer {token}"},
@@ -96,6 +95,11 @@ def test_the_critical_entrance_starts_no_other_class(cluster: LocalCluster, path
     assert response.status_code == 400
     assert "takes only the class P0" in response.text
     assert not cluster.client().tasks.list(user="ann").tasks
+
+
+def test_the_critical_entrance_goes_by_the_class_that_a_token_allows(cluster: LocalCluster) -> None:
+    with caller(cluster, critical_address(cluster), user="ann", priority_max="P3") as http:
+        assert "takes only the class P0" in run(http, "urgent").text
 
 
 def test_the_worker_writes_the_gateways_audit_records(cluster: LocalCluster) -> None:
@@ -155,10 +159,26 @@ def test_a_gateway_finishes_its_requests_when_its_worker_stops(cluster: LocalClu
 def test_a_killed_worker_leaves_no_gateway_that_holds_the_port(cluster: LocalCluster) -> None:
     address = split_address(gateway_address(cluster, "w1"))
     gateway = gateway_process(cluster, "w1")
+    gateway.suspend()  # It cannot notice by itself.
     gateway.parent().kill()
     wait_until(lambda: has_ended(gateway), "the gateway ends")
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(address)
+
+
+@pytest.mark.full
+def test_a_new_gateway_knows_the_tokens_without_a_leader(tmp_path: Path) -> None:
+    with (
+        app_cluster(tmp_path, APP, masters=3, workers=1) as cluster,
+        caller(cluster, gateway_address(cluster, "w1")) as http,
+    ):
+        assert run(http, "invert", number=2).status_code == 200
+        cluster.kill("m1")
+        cluster.kill("m2")
+        killed = gateway_process(cluster, "w1")
+        killed.kill()
+        wait_until(lambda: has_ended(killed), "the process ends")
+        assert http.get("/v1/openapi.json").status_code == 200
 
 
 @pytest.mark.full
