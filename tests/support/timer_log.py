@@ -21,7 +21,7 @@ class Loop(uvloop.Loop):
                 break
 
         def fire() -> None:
-            os.write(2, f"timer fired: {name}\n".encode())
+            os.write(2, f"timer fired: {name} in {os.getpid()}\n".encode())
             callback(*args)
 
         return super().call_later(delay, fire, **options)

@@ -102,11 +102,12 @@ def test_idle_workers_stop_polling_and_still_learn_of_changes(cluster: LocalClus
 
 @pytest.mark.skipif(sys.platform == "win32", reason="needs uvloop")
 def test_idle_processes_have_only_the_known_frequent_timers(cluster: LocalCluster) -> None:
-    """A poll fires in every window, unlike a timeout on a slow machine. A worker's log includes its handlers'."""
+    """A poll fires in every window, unlike a timeout on a slow machine. A worker's log includes its children's."""
 
-    def count() -> Counter[tuple[str, str]]:
+    def count() -> Counter[tuple[str, str, str]]:
         logs = {name: cluster.process(name).log.read_text() for name in (*cluster.master_ids, *cluster.worker_ids)}
-        return Counter((name, timer) for name, log in logs.items() for timer in re.findall(r"timer fired: (\S+)", log))
+        fired = re.compile(r"timer fired: (\S+) in (\d+)")
+        return Counter((name, timer, pid) for name, log in logs.items() for timer, pid in fired.findall(log))
 
     polls: set[tuple[str, str]] | None = None
     for _ in range(int(WAIT_S / WINDOW_S)):
@@ -114,13 +115,13 @@ def test_idle_processes_have_only_the_known_frequent_timers(cluster: LocalCluste
         time.sleep(WINDOW_S)
         frequent = {
             (name, timer)
-            for (name, timer), fired in (count() - before).items()
+            for (name, timer, _), fired in (count() - before).items()
             if fired > 2 and timer not in (MASTER_TIMERS if name in cluster.master_ids else WORKER_TIMERS)
         }
         if not (polls := frequent if polls is None else polls & frequent):
             break
     assert not polls
-    assert count()["w1", "SessionDriver._set_timer"], "timers are being logged"
+    assert count()["w1", "SessionDriver._set_timer", str(cluster.process("w1").process_id)], "timers are being logged"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the priority is lowered only on Linux")

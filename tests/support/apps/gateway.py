@@ -36,11 +36,6 @@ async def sleep(ctx: Context, seconds: float) -> None:
     await asyncio.sleep(seconds)
 
 
-@app.task(priority="P0")
-async def urgent(ctx: Context, message: str = "") -> str:
-    return "at once"
-
-
 @app.task
 async def width(ctx: Context, tree: Tree) -> int:
     return len(tree.children)

@@ -24,7 +24,7 @@ from worker_agent.common.process.priority import GATEWAY_NICE
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs nice values and /proc")
 
-APP = "tests.support.apps.gateway:app"
+APP = "tests.support.apps.critical:app"
 
 
 @pytest.fixture(scope="module")
