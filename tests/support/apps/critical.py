@@ -7,3 +7,8 @@ from worker_agent import Context
 @app.task(priority="P0")
 async def urgent(ctx: Context) -> str:
     return "at once"
+
+
+@app.task(chat=True)
+async def talk(ctx: Context, message: str) -> str:
+    return message

@@ -86,7 +86,7 @@ def test_p0_also_works_through_the_ordinary_port(cluster: LocalCluster) -> None:
         ("/v1/tasks/chat?user=ann", {"message": "hi"}),
         ("/v1/tasks/urgent?user=ann&priority=P3", {}),
         ("/v1/threads/main/messages?user=ann", {"task": "chat", "text": "hi"}),
-        ("/v1/chat/completions", {"model": "chat", "messages": [{"role": "user", "content": "hi"}]}),
+        ("/v1/chat/completions", {"model": "talk", "messages": [{"role": "user", "content": "hi"}]}),
     ],
 )
 def test_the_critical_entrance_starts_no_other_class(cluster: LocalCluster, path: str, body: dict) -> None:
