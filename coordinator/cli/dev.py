@@ -97,8 +97,8 @@ def dev(
     and data, whatever the app. To start afresh, delete that directory.
 
     Masters listen on ports from 7101 (gRPC), 7151 (Raft) and 7201 (HTTP); workers from 7301 (gRPC), 7351 (peer),
-    7401 (HTTP) and 7501 (gateway). A cluster in another --dir gets free ports instead, so that it can run beside this
-    one. The dashboard uses port 7100, or another if that is taken.
+    7401 (HTTP), 7501 (gateway) and 7551 (critical entrance). A cluster in another --dir gets free ports instead, so
+    that it can run beside this one. The dashboard uses port 7100, or another if that is taken.
 
     With --full, shards move without a cooldown. Without --app, it then has fifteen example cron jobs, which do nothing.
 

@@ -102,7 +102,7 @@ def _require_master(machine: Machine, cluster: MachineCluster, status: records.G
     except CoordinatorError:
         raise NotServing("waiting for this machine's master to start") from None
     problem = f"the other machines cannot reach this one at {own.grpc_address}"
-    advice = "if that lasts, open ports 7101 to 7501 to them"
+    advice = "if that lasts, open ports 7101 to 7551 to them"
     if machine.is_joining:
         host = split_address(own.grpc_address)[0]
         advice += (

@@ -78,7 +78,7 @@ x-agent: &agent
   deploy:
     resources:
       limits: {cpus: "2", memory: 4G}
-      reservations: {cpus: "1", memory: 2G}
+      reservations: {cpus: "1", memory: 2128M}  # 80 MB of it are for the gateway's process.
 
 services:
   # Issues missing certificates, and exports the alert rules and the dashboard.
@@ -125,7 +125,7 @@ services:
     entrypoint: [clusterctl]
     volumes: ["admin:/data"]
 
-  # Keeps nginx's list of gateways current, and gives it the CA that verifies them.
+  # Keeps nginx's list of gateways and critical entrances current, and gives it the CA that verifies them.
   upstreams:
     <<: *fleet
     command:

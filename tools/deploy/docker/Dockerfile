@@ -28,5 +28,5 @@ ENV PATH=/opt/venv/bin:/usr/local/bin:/usr/bin:/bin \
 # Workers import the application from here.
 WORKDIR /app
 USER 10001:10001
-EXPOSE 7101 7151 7201 7301 7351 7401 7501
+EXPOSE 7101 7151 7201 7301 7351 7401 7501 7551
 CMD ["worker-agent"]

@@ -54,7 +54,8 @@ workers:
   image: ""
   storage: 50Gi
   resources:
-    requests: {cpu: "1", memory: 2Gi}
+    # A worker's gateway is a process of its own, which takes about 80 MiB of this.
+    requests: {cpu: "1", memory: 2128Mi}
     limits: {cpu: "2", memory: 4Gi}
   # For example [{secretRef: {name: model-keys}}].
   envFrom: []
@@ -66,5 +67,5 @@ gateway:
   # Whether the gateways serve HTTPS. Unset, a new release gets true, and an upgrade keeps what the release has.
   # Set it if you deploy with `helm template`, as Argo CD does, for which every release is new.
   tls:
-  # Unset for 443 with TLS, and 80 without.
+  # Unset for 443 with TLS, and 80 without. The Service also has port 7551, for the critical entrance.
   port:

@@ -30,6 +30,12 @@ class Gateway:
         assert "result" in reply, reply
         return reply["result"]
 
+    def check_entrance(self) -> None:
+        """Check that a critical request reaches an entrance, which takes only P0."""
+        post = f"{self.curl} -H 'X-Critical: true' -d '{{}}' '{self.url}/v1/tasks/urgent?user=ann&wait_s=45&priority="
+        assert json.loads(self.host.run(f"{post}P0'"))["result"] == 42
+        assert "critical entrance" in self.host.run(f"{post}P2' || true")
+
 
 def tls_gateway(host: Host, address: str, token: str) -> Gateway:
     """Return the gateway at `host:port` of the cluster `fleet`, whose CA `clusterctl init` has put into ~/prod."""

@@ -81,6 +81,7 @@ def gateway(host: Host) -> Gateway:
 def test_the_stack_uses_its_servers(host: Host, gateway: Gateway) -> None:
     """Tasks pass through nginx, the agents use Redis, RabbitMQ and PostgreSQL, and Prometheus has every target."""
     assert gateway.call("urgent") == 42
+    gateway.check_entrance()
     host.wait_for("docker compose exec rabbitmq grep -rq \"user 'fleet' authenticated\" /var/log/rabbitmq")
     message = json.dumps({"id": "1", "task": "chat", "user": "bob", "arguments": {"message": "hi"}})
     redis = ". tools/deploy/compose/.env; docker compose exec redis redis-cli -a $REDIS_PASSWORD"

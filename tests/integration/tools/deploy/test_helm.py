@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests.integration.tools.deploy.docker import STAND_INS, add_docker_host
 from tests.integration.tools.deploy.hosts import BOOT_S, DEPLOY, INSTALL_S, SYSTEM_PATH, Host, Network
@@ -70,6 +71,19 @@ def test_a_new_release_gets_tls_and_an_old_one_keeps_its_scheme(options: list[st
 
 
 @pytest.mark.full
+def test_only_workers_have_the_port_of_the_service_s_critical_entrance() -> None:
+    """A stateless instance has no entrance."""
+    documents = list(yaml.safe_load_all(helm("template", "--set=image=agent:1", "fleet").stdout))
+    by_name = {(each["kind"], each["metadata"]["name"]): each for each in documents}
+    worker = by_name["StatefulSet", "fleet-worker"]["spec"]["template"]["spec"]["containers"][0]
+    instance = by_name["PodTemplate", "fleet-instance"]["template"]["spec"]["containers"][0]
+    port = {"name": "critical", "containerPort": 7551}
+    assert port in worker["ports"]
+    assert port not in instance["ports"]
+    assert by_name["Service", "fleet-gateway"]["spec"]["ports"][1]["targetPort"] == "critical"
+
+
+@pytest.mark.full
 def test_an_upgrade_keeps_the_scheme_or_asks_for_it(kubernetes_api: KubernetesApi) -> None:
     """Each upgrade here starts from the chart's own values, in which gateway.tls is unset."""
     config = "/api/v1/namespaces/default/configmaps/fleet-config"
@@ -112,6 +126,7 @@ def check_pods(node: Host) -> None:
     urls = ["http://fleet-master-0.fleet.svc:7201/health", "http://10.0.0.1:10256/healthz"]
     node.run(f"kubectl exec {WORKERS[0]} -- sh -ec 'test -r {keys[0]}; curl -f {' '.join(urls)}'")
     check_sandbox(tls_gateway(node, "fleet-gateway.fleet.svc:443", token), keys, urls)
+    tls_gateway(node, "fleet-gateway.fleet.svc:7551", token).check_entrance()
 
 
 @pytest.mark.campaign

@@ -235,7 +235,7 @@ def test_a_lost_machine_is_restored_from_its_backup(network: Network) -> None:
 
 
 def test_a_public_address_with_caddy(network: Network) -> None:
-    """Caddy gets a certificate over ACME, and passes on streams and signed webhooks."""
+    """Caddy gets a certificate over ACME, and passes on streams, signed webhooks and critical requests."""
     root = Account(network, "public", "root", "pebble")
     host = root.host
     host.write("/root/mine.py", _PUBLIC_APP)
@@ -254,6 +254,7 @@ def test_a_public_address_with_caddy(network: Network) -> None:
     host.wait_for(f"{curl} -f {url}/health")
     assert host.run(f"{curl} -o /dev/null -w '%{{http_code}}' {url}/v1/tasks/talk -d '{{}}'") == "401"
     authorized = f'''{curl} -H "Authorization: Bearer $(cat ~/.local/state/coordinator/serve/token)"'''
+    assert "critical entrance" in host.run(f"{authorized} -H 'X-Critical: true' {url}/v1/tasks/talk?user=ann -d '{{}}'")
     # The task never ends, so a proxy that buffered would deliver nothing.
     stream = f"{authorized} -N -H 'Accept: text/event-stream' '{url}/v1/tasks/talk?user=ann' -d '{{}}'"
     host.run(f"{stream} &> /srv/stream &")

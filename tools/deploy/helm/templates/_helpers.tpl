@@ -97,6 +97,9 @@ ports:
   - {name: peer, containerPort: 7351}
   - {name: http, containerPort: 7401}
   - {name: gateway, containerPort: 7501}
+  {{- if eq (last .) "worker" }}
+  - {name: critical, containerPort: 7551}
+  {{- end }}
 {{ include "fleet.probes" "/health/ready" }}
 # Let the Service drop the pod. SIGTERM then drains its tasks and hands off its shards.
 lifecycle: {preStop: {exec: {command: [sleep, "5"]}}}

@@ -14,7 +14,7 @@ template:
       - name: worker
         {{- include "fleet.container" $instance | nindent 8 }}
           {{- include "fleet.sandbox" $ | nindent 10 }}
-        {{- include "fleet.worker" . | nindent 8 }}
+        {{- include "fleet.worker" $instance | nindent 8 }}
         env:
           - {name: WORKER_AGENT_DIR, value: /data/instance}
         volumeMounts:

@@ -7,6 +7,7 @@ spec:
     fleet-coordinator/gateway: {{ .Release.Name | quote }}
   ports:
     - {name: gateway, port: {{ include "fleet.gatewayPort" . }}, targetPort: gateway, appProtocol: {{ include "fleet.gatewayScheme" . }}}
+    - {name: critical, port: 7551, targetPort: critical, appProtocol: {{ include "fleet.gatewayScheme" . }}}
 {{- range until (int .Values.masters.replicas) }}
 ---
 # A fixed address for each master. A pod's own address changes, and DNS caches would keep the old one for a while.

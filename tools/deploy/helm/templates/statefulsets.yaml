@@ -70,7 +70,7 @@ spec:
           {{- include "fleet.probes" "/health" | nindent 10 }}
           {{- else }}
             {{- include "fleet.sandbox" $ | nindent 12 }}
-          {{- include "fleet.worker" . | nindent 10 }}
+          {{- include "fleet.worker" $component | nindent 10 }}
           {{- end }}
           env:
             - {name: CLUSTER_CONFIG, value: /config/cluster.toml}

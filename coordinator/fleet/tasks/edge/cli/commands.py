@@ -17,6 +17,7 @@ from coordinator.api.conversion import to_proto
 from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.common.console.output import echo, multiline
 from coordinator.common.console.session import Group, Session, pass_session
+from coordinator.common.console.structure import Plain
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.tls.certificates import Role, role_dns_name
@@ -179,7 +180,7 @@ def _report_update(session: Session, file: Path, edge: Edge) -> None:
     session.show(_list_targets(edge), lambda: f"updated {file}: {names}")
 
 
-def _list_targets(edge: Edge) -> dict[str, object]:
+def _list_targets(edge: Edge) -> dict[str, Plain]:
     return {
         "backends": [asdict(backend) for backend in edge.backends],
         "entrances": [asdict(entrance) for entrance in edge.entrances],

@@ -5,6 +5,7 @@ import ssl
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
+from itertools import product
 from pathlib import Path
 from uuid import uuid4
 
@@ -27,7 +28,9 @@ pytestmark = [
     pytest.mark.timeout(10 * WAIT_S),  # The first run downloads the proxies.
 ]
 
-USERS_PER_PROXY = 3
+CRITICAL = {"X-Critical": "true"}
+PRIORITIES = ("P2", "P2", "P2", "P0")
+"""The class of each of a proxy's users. Those of P0 ask for a critical entrance."""
 
 
 @pytest.fixture(scope="module")
@@ -64,13 +67,23 @@ class Traffic:
             async with self._http.post(f"{url}/cancel"):
                 assert b'"state": "cancelled"' in await events.read()
 
+    async def check_entrance(self, proxy: Proxy) -> None:
+        """Wait until the header leads to an entrance. Only its refusal of another class tells it from a gateway."""
+
+        async def is_refused() -> bool:
+            url = f"{self._scheme}://{proxy.address}/v1/tasks/chat?priority=P2"
+            async with self._http.post(url, json={"message": "hi"}, headers=CRITICAL) as response:
+                return response.status == 400 and "critical entrance" in await response.text()
+
+        await eventually(f"{proxy.name} reaches an entrance", is_refused)
+
     @asynccontextmanager
     async def through(self, proxies: list[Proxy]) -> AsyncIterator[None]:
         """Send requests during the block, and wait for the last responses after it."""
         stop = asyncio.Event()
         async with asyncio.TaskGroup() as users:
-            for proxy in proxies * USERS_PER_PROXY:
-                users.create_task(self._chat(proxy, stop))
+            for proxy, priority in product(proxies, PRIORITIES):
+                users.create_task(self._chat(proxy, priority, stop))
             yield
             stop.set()
 
@@ -79,11 +92,13 @@ class Traffic:
         wanted = self.served + Counter({(proxy.name, worker): 3 for proxy in proxies for worker in worker_ids})
         await eventually(f"traffic reaches {worker_ids}", lambda: self.served >= wanted)
 
-    async def _chat(self, proxy: Proxy, stop: asyncio.Event) -> None:
-        url, sent = f"{self._scheme}://{proxy.address}/v1/tasks/chat?wait_s=45&user={uuid4()}", 0
+    async def _chat(self, proxy: Proxy, priority: str, stop: asyncio.Event) -> None:
+        url = f"{self._scheme}://{proxy.address}/v1/tasks/chat?wait_s=45&user={uuid4()}&priority={priority}"
+        headers = CRITICAL if priority == "P0" else {}
+        sent = 0
         while not stop.is_set():
             sent += 1
-            async with self._http.post(url, json={"message": "slowly"}) as response:
+            async with self._http.post(url, json={"message": "slowly"}, headers=headers) as response:
                 assert response.status == 200, (proxy.name, await response.text())
                 assert (await response.json())["result"] == sent, (proxy.name, await response.text())
                 self.served[proxy.name, response.headers["X-Instance-Id"]] += 1
@@ -113,6 +128,7 @@ async def test_no_request_fails_while_instances_leave(tmp_path: Path, executable
         async with aiohttp.ClientSession(headers=headers, connector=aiohttp.TCPConnector(ssl=trust)) as http:
             traffic = Traffic(http, scheme)
             await asyncio.gather(*map(traffic.check_streaming, proxies))
+            await asyncio.gather(*map(traffic.check_entrance, proxies))
 
             async with traffic.through(proxies):
                 await traffic.reaches(proxies, "w1", "w2", "w3")
