@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from contextlib import nullcontext
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -28,6 +29,7 @@ async def test_the_turn_is_cancelled_if_a_write_fails_first(monkeypatch: pytest.
     app.task(lambda message: message, name="chat", chat=True)
     router = AsyncMock(cancel=cancel, blobs=Mock())
     router.catalog.get.return_value = Catalog(tasks={"chat": app.handlers["chat"].definition})
+    router.permit_turn = lambda _: nullcontext(router)
     router.submit.return_value = Mock(id="turn")
     tasks = AsyncMock(has_proxy_key=Mock(return_value=False))
     tasks.authorize.return_value = (Mock(scope=Mock(user="ann")), router)

@@ -174,7 +174,9 @@ async def test_the_gateway_pages_across_stages(router: FakeRouter, monkeypatch: 
     router.forward()
     for task_id in "aaab":
         router.add(task_id, "line", task_id)
-    routes, after, pages = TaskRoutes(router, AsyncMock()), "0.0", []
+    verifier = AsyncMock()
+    verifier.authorize.return_value.scope.priority_max = ""
+    routes, after, pages = TaskRoutes(router, verifier), "0.0", []
     for _ in range(4):
         response = await routes._logs(make_mocked_request("GET", f"/?after={after}", match_info={"id": "a"}))
         page = json.loads(response.text or "")
