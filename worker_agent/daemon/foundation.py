@@ -149,7 +149,7 @@ def _may_hold_data(directory: Path, credentials: Credentials | None) -> bool:
     such a worker may still have shards to hand off. The copies that a drained worker retains must stay erasable.
     """
     is_instance = credentials is not None and credentials.identity.role is certificates.Role.INSTANCE
-    return not is_instance or (directory / STORES_DIRECTORY).exists()
+    return not is_instance or any(each.is_file() for each in (directory / STORES_DIRECTORY).rglob("*"))
 
 
 def _read_assignment(path: Path) -> Stored | None:

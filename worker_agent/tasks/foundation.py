@@ -43,6 +43,7 @@ class _Foundation:
         if not self.context.holds_data:
             return None
         await import_in_thread("worker_agent.tasks.owner_parts")
+        await import_in_thread("jwt")  # The first user token must not wait for it.
         from worker_agent.tasks.owner_parts import create_task_hooks
 
         return create_task_hooks(self.client, self.executor)

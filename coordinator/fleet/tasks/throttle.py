@@ -110,8 +110,11 @@ class Throttle:
 
     def on_refused(self, permit: Permit, *, is_user_limit: bool) -> None:
         """Note that the owner has refused a turn. With `is_user_limit`, it might have accepted another user's."""
-        self._close(permit)
         account = _Account(permit.kind, permit.user) if is_user_limit else permit.account
+        if account == permit.account:
+            self._close(permit)
+        else:
+            self.on_unused(permit)  # The other users get their credit back.
         self._credits[account] = self._credits.get(account) or _Credit(self._now_s())
 
     def on_unused(self, permit: Permit) -> None:

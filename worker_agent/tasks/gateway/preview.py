@@ -6,6 +6,8 @@ parsed as usual, and the router throttles its turn when that is submitted.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import msgspec
 from msgspec import Raw, Struct
 
@@ -79,6 +81,18 @@ def preview_conversation(data: bytes) -> Preview | None:
     if isinstance(last.content, str):
         text = last.content
     else:
-        text = "\n".join(each.text for each in last.content or last.parts if each.type == "text")
+        text = _join_start(each.text for each in last.content or last.parts if each.type == "text")
     thread = body.thread_id or body.id
     return Preview(task=body.model, thread=thread, message_id=last.id, text=text[:TEXT_CHARS_MAX], run_id=body.run_id)
+
+
+def _join_start(texts: Iterable[str]) -> str:
+    """Join enough of some texts for a preview. One emoji would make the whole of them four times as large."""
+    starts = []
+    chars = 0
+    for text in texts:
+        starts.append(text[:TEXT_CHARS_MAX])
+        chars += len(text) + 1
+        if chars > TEXT_CHARS_MAX:
+            break
+    return "\n".join(starts)

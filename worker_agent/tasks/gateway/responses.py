@@ -10,7 +10,7 @@ from aiohttp.typedefs import Handler
 from grpc import StatusCode
 
 from coordinator.api.v1.task_pb2 import TaskOutput
-from coordinator.common.model.errors import CoordinatorError, PayloadTooLarge, QuotaExceeded, TooBusy
+from coordinator.common.model.errors import CoordinatorError, Overloaded, PayloadTooLarge, QuotaExceeded, TooBusy
 from coordinator.common.runtime.grpc.errors import error_status, log_internal_error
 from coordinator.fleet.tasks.edge.model import BUSY_HEADER
 from worker_agent.cluster.telemetry.unserved import Unserved
@@ -92,6 +92,8 @@ async def report_errors(request: web.Request, handler: Handler) -> web.StreamRes
     except ConnectionError:
         raise  # The caller is gone.
     except Exception as error:
+        if type(error) is Overloaded and request.method == "POST":
+            error.DEFINITE = False  # The port refuses a request unread, so it may be the repeat of an accepted one.
         status, body = describe_error(error)
         count_if_unserved(request, status, started_s)
         return json_response(body, status, error_headers(error, status))

@@ -47,7 +47,7 @@ from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.openapi import openapi_document
 from worker_agent.tasks.gateway.responses import describe_error, encode_event, encode_output, json_response
 from worker_agent.tasks.gateway.usage import Shares, Usage, UserUsage, usage_of
-from worker_agent.tasks.gateway.watched import find_repeat, remaining_s
+from worker_agent.tasks.gateway.watched import follows_silence, remaining_s
 
 KEEPALIVE_S = 2.0
 """Interval at which a stream sends a comment, and checks its token again. It is half of `SILENCE_S_MAX`."""
@@ -253,7 +253,7 @@ class TaskRoutes:
             meter=meter,
             priority_max=parse_priority(token.scope.priority_max),
         )
-        return token, router.unthrottled() if find_repeat(request) else router
+        return token, router.unthrottled() if follows_silence(request) else router
 
     async def check_token(self, request: web.Request, method: str) -> Token:
         """Return a request's token if it allows `method`. An open stream repeats this, which is not a new request."""

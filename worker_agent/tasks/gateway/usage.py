@@ -325,7 +325,9 @@ class UserUsage(Usage):
 
 
 def _too_many_requests(request: web.Request) -> TooBusy:
-    may_be_repeat = request.method == "POST" and "Idempotency-Key" in request.headers
+    # Only /v1/tasks takes no key in its body, which has not been read.
+    may_have_key = "Idempotency-Key" in request.headers or not request.path.startswith("/v1/tasks/")
+    may_be_repeat = request.method == "POST" and may_have_key
     return TooBusy(TOO_MANY_REQUESTS, retry_after_s=WAIT_S_MAX, is_definite=not may_be_repeat)
 
 

@@ -105,6 +105,15 @@ def find_repeat(request: web.Request) -> Repeat | None:
     return request.get(_REPEAT)
 
 
+def follows_silence(request: web.Request) -> bool:
+    """Return whether a request is old enough to repeat one that met a frozen gateway.
+
+    A younger one may only have waited for this gateway, as most do in a flood.
+    """
+    repeat = find_repeat(request)
+    return repeat is not None and repeat.age_s >= SILENCE_S_MAX - CLOCK_ERROR_MS_MAX / 1000
+
+
 def remaining_s(request: web.Request, wait_s: float) -> float:
     """Return what a request's earlier attempts have left of a wait."""
     repeat = find_repeat(request)

@@ -1,6 +1,7 @@
 """A preview finds a user's message in each protocol, and leaves every other request to the parser."""
 
 import json
+import tracemalloc
 from typing import Any
 
 import pytest
@@ -52,3 +53,16 @@ def test_a_code_above_a_long_quotation_is_still_recognized() -> None:
     posted = preview_post(json.dumps({"text": text}).encode())
     assert posted
     assert may_stop_or_answer(posted.text)
+
+
+def test_a_preview_does_not_join_a_whole_message() -> None:
+    """Joined to an emoji, the text would take four bytes for each character."""
+    parts = [{"type": "text", "text": "a" * (4 << 20)}, {"type": "text", "text": "\N{GRINNING FACE}"}]
+    data = json.dumps({"messages": [{"role": "user", "content": parts}]}).encode()
+    tracemalloc.start()
+    try:
+        assert preview_conversation(data)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 3 * len(data)

@@ -14,6 +14,8 @@ def main() -> None:
         signal.signal(getattr(signal, name), signal.SIG_IGN)
     kernel.die_with_parent()  # A process that hangs would not notice, and would keep the port.
     with without_garbage_collection():
+        import jwt  # noqa: F401  # The first user token must not wait for it.
+
         from worker_agent.tasks.gateway.process.child import run
 
     channel, links, *listeners = map(int, sys.argv[1:])
