@@ -1,5 +1,6 @@
 """A shard worker serves ordinary callers from a process of its own, and P0 from its critical entrance."""
 
+import errno
 import signal
 import socket
 import sys
@@ -162,8 +163,12 @@ def test_a_killed_worker_leaves_no_gateway_that_holds_the_port(cluster: LocalClu
     gateway.suspend()  # It cannot notice by itself.
     gateway.parent().kill()
     wait_until(lambda: has_ended(gateway), "the gateway ends")
-    with pytest.raises(ConnectionRefusedError):
-        socket.create_connection(address)
+
+    def is_refused() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(address) == errno.ECONNREFUSED
+
+    wait_until(is_refused, "the port closes")
 
 
 @pytest.mark.full
