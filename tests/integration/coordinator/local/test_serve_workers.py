@@ -17,6 +17,7 @@ from coordinator.client import ClusterClient, connect
 from coordinator.common.config.addresses import split_address
 from coordinator.common.model.errors import CoordinatorError
 from tests.support.forking import run_clusterctl
+from tests.support.gateway import GATEWAY_MODULE
 from tests.support.serving import Served, loopback_hosts
 from tests.support.waiting import WAIT_S, wait_until
 
@@ -79,7 +80,7 @@ def check_service(client: ClusterClient, machine: Served, word: str = "first wor
 
 
 def has_gateway_socket(process: psutil.Process) -> bool:
-    return any(each.laddr and each.laddr.port == 7501 for each in process.net_connections())
+    return any(each.laddr and each.laddr.port in (7501, 7551) for each in process.net_connections())
 
 
 @pytest.mark.timeout(4 * WAIT_S)
@@ -99,7 +100,8 @@ def test_one_machine_changes_its_number_of_workers(machines: list[Served]) -> No
 
         (further_id,) = set(machine.daemons()) - {"m1", "w1"}
         further = psutil.Process(machine.daemons()[further_id])
-        assert not any(map(has_gateway_socket, further.children(recursive=True)))
+        (holder,) = filter(has_gateway_socket, further.children(recursive=True))
+        assert GATEWAY_MODULE in holder.cmdline()
         with socket.socket() as stranger:
             stranger.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
             with pytest.raises(OSError, match="in use"):
