@@ -45,7 +45,9 @@ def configure(config: ClusterConfig) -> ClusterConfig:
         with_example_jobs(config),
         worker=replace(config.worker, app=EXAMPLE_APP),
         workers=tuple(replace(worker, app=EXAMPLE_APP) for worker in config.workers),
-        placement=PlacementSettings(repair_delay_s=2.0, move_cooldown_s=0.0, moves_max=64, worker_moves_max=32),
+        placement=PlacementSettings(
+            replicas=2, repair_delay_s=2.0, move_cooldown_s=0.0, moves_max=64, worker_moves_max=32
+        ),
         session=SessionSettings(heartbeat_s=0.25, session_lease_s=4.0, suspect_s=1.0),
     )
 
