@@ -76,6 +76,12 @@ def render_haproxy(edge: Edge) -> str:
         line if each.weight else f"{line} track agent_backend/{each.id}"
         for line, each in zip(servers, targets.values(), strict=True)
     ]
+    # A request stays in its backend. Without these, its repeat would get status 503 once all checks have failed.
+    last_resorts = ["option allbackups"]
+    last_resorts += [
+        f"server {each.id}:unchecked {each.address} weight {each.weight} tcp-ut 10s no-check backup"
+        for each in edge.backends
+    ]
     server_options = f"pool-purge-delay 60s init-addr libc,none{backend_tls}"
     stranger_rates = f"gpc0_rate({STRANGERS_PERIOD_S}s),gpc1_rate({STRANGERS_PERIOD_S}s)"
     response_rules = indent(_response_rules())
@@ -189,7 +195,7 @@ backend agent_backend
 {response_rules}
     option httpchk GET /health
     default-server check inter 1s fall 2 rise 1 {server_options}
-{indent(servers + entrance_rules)}
+{indent(servers + last_resorts + entrance_rules)}
 
 backend agent_watched
 {response_rules}
@@ -197,7 +203,7 @@ backend agent_watched
     # A gateway that is cut off after its heartbeats has sent junk.
     retry-on conn-failure empty-response junk-response
     default-server {server_options}
-{indent(watched_servers + entrance_rules)}
+{indent(watched_servers + last_resorts + entrance_rules)}
 
 backend agent_unchecked
 {response_rules}

@@ -76,9 +76,12 @@ class StandInGateway:
         if request.path == "/health":
             self.failed_checks += not self.is_healthy
             return web.Response(status=200 if self.is_healthy else 503)
-        if request.path == "/slow":
+        if request.path.endswith("/slow"):
             self.slow_requests += 1
             await self.may_answer.wait()
+            if self.drops_requests:
+                self.drops_requests = False
+                request.transport.abort()
             return web.Response()
         self.connections.add(request.transport)
         if self.drops_requests:
@@ -141,6 +144,22 @@ async def test_gateways_that_all_look_unhealthy_are_still_used(proxy: Proxy) -> 
         for gateway in gateways:
             gateway.drops_requests = False
         assert await status_for_new_client(proxy) == 200
+
+
+@pytest.mark.parametrize("path", ["/slow", "/v1/tasks/slow"], ids=["unwatched", "watched"])
+async def test_haproxy_repeats_a_request_although_all_checks_have_failed_meanwhile(tmp_path: Path, path: str) -> None:
+    proxy = Proxy(require_program(HAPROXY), tmp_path / "cluster.toml")
+    async with two_gateways_behind(proxy) as gateways:
+        status = asyncio.create_task(status_for_new_client(proxy, path))
+        await eventually("it has arrived", lambda: any(each.slow_requests for each in gateways))
+        for gateway in gateways:
+            gateway.is_healthy = False
+        await eventually("both fail their checks", lambda: all(each.failed_checks >= 3 for each in gateways))
+
+        for gateway in gateways:
+            gateway.drops_requests = True
+            gateway.may_answer.set()
+        assert await status == 200
 
 
 class Answer(NamedTuple):
