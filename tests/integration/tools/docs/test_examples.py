@@ -42,6 +42,7 @@ child_id = city = draft = message = order = text = url = ""
 @app.task
 async def chat(ctx: Context, message: str) -> str: return ""
 async def fetch_weather(city: str) -> str: return ""
+async def fetch_inbox(user: str) -> list[str]: return []
 def read_inbox() -> list[str]: return []
 def charge_card(order: str) -> str: return ""
 def send_email(draft: str) -> None: ...
