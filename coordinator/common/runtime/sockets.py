@@ -56,9 +56,10 @@ async def accept_forever(
 
     The rate bounds the CPU time that a flood can take. It also gives each connection time to authenticate before newer
     ones displace it. Other clients wait in the kernel's backlog. The rate falls while the loop is late, because a
-    fixed one would take all the time of a process that gets only a part of a core. While the port `has_exemptions`,
-    which `on_accept` must use up, a connection does not count against the rate. It still counts against the number
-    that one pass of the loop accepts, which falls too, because all other work waits for that pass.
+    fixed one would take all the time of a process that gets only a part of a core.
+
+    While the port `has_exemptions`, which `on_accept` must use up, a connection does not count against the rate. Honest
+    callers would otherwise wait in the backlog for as long as those with open connections keep the loop late.
 
     With `is_lossless`, cancellation drops no connection, except on Windows, whose event loop cannot report readiness.
     """
@@ -75,7 +76,7 @@ async def accept_forever(
                 if not has_exemptions():
                     limited += 1
                 on_accept(connection, f"{remote[0]}:{remote[1]}")
-                if accepted == batch_size:
+                if limited == batch_size or accepted == batch_size_max:
                     break
                 connection, remote = listener.accept()
         except BlockingIOError, ConnectionError:

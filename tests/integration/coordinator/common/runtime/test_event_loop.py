@@ -47,9 +47,9 @@ async def test_timers_run_between_tasks_that_became_ready_together() -> None:
     assert order == ["work", "timer", "work", "work", "work"]
 
 
-@pytest.mark.parametrize("has_exemptions", [False, True])
-async def test_a_late_loop_accepts_few_connections(has_exemptions: bool) -> None:
-    """A flood stays in the kernel's backlog while the process is short of CPU time."""
+@pytest.mark.parametrize(("has_exemptions", "expected"), [(False, range(17, 32)), (True, range(64, 100))])
+async def test_a_late_loop_accepts_few_connections_unless_exempt(has_exemptions: bool, expected: range) -> None:
+    """A flood stays in the kernel's backlog while the process is short of CPU time. Known callers get whole batches."""
     accepted = list[socket.socket]()
     with ExitStack() as stack:
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=128))
@@ -68,4 +68,4 @@ async def test_a_late_loop_accepts_few_connections(has_exemptions: bool) -> None
             await asyncio.sleep(0)
         task.cancel()
         await asyncio.wait([task])
-    assert 16 < len(accepted) < 32
+    assert len(accepted) in expected
