@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import httpx
 import psutil
 import pytest
 
@@ -83,6 +84,11 @@ def has_gateway_socket(process: psutil.Process) -> bool:
     return any(each.laddr and each.laddr.port in (7501, 7551) for each in process.net_connections())
 
 
+def answering_workers(machine: Served) -> set[str]:
+    with httpx.Client(verify=False, limits=httpx.Limits(max_keepalive_connections=0)) as http:
+        return {http.get(f"https://{machine.host}:7501/health").json()["instance_id"] for _ in range(30)}
+
+
 @pytest.mark.timeout(4 * WAIT_S)
 def test_one_machine_changes_its_number_of_workers(machines: list[Served]) -> None:
     """It keeps its data and its one port, has one copy throughout, and lets running turns end when it stops."""
@@ -106,6 +112,8 @@ def test_one_machine_changes_its_number_of_workers(machines: list[Served]) -> No
             stranger.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
             with pytest.raises(OSError, match="in use"):
                 stranger.bind((machine.host, 7501))
+        psutil.Process(machine.daemons()["w1"]).suspend()
+        wait_until(lambda: answering_workers(machine) == {further_id}, "the hung worker's gateway has left the port")
         os.kill(machine.daemons()["w1"], signal.SIGKILL)
         assert machine.post("/v1/tasks/word", {}, token="wrong")[0] == 401
         wait_until(lambda: machine.log.read_text().count("worker w1 ready") == 3, "w1 is restarted")

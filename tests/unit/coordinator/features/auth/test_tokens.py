@@ -180,6 +180,17 @@ async def test_a_token_in_use_is_reported_from_its_last_week_until_it_is_revoked
     assert tokens.expiring_after(0) == []
 
 
+async def test_a_use_in_the_gateways_process_counts_in_its_worker(tokens: Tokens) -> None:
+    web = tokens.create(ttl_s=30 * DAY_S)
+    await tokens.restart()
+    tokens.expiring_after(24)
+    await tokens.verifier.identify(web)
+    uses_ms = tokens.verifier.take_uses()
+    assert tokens.expiring_after(0) == []
+    tokens.verifier.note_uses(uses_ms | {b"revoked meanwhile": 1})
+    assert tokens.expiring_after(0) == ["web"]
+
+
 async def test_a_restart_does_not_hide_a_token_that_may_be_in_use(tokens: Tokens) -> None:
     """A weekly job may have had its last run before the restart. Without a use, the report ends at the expiry."""
     tokens.create(name="weekly", ttl_s=30 * DAY_S)
