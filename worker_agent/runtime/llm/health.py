@@ -38,7 +38,7 @@ def watch_request(host: str) -> Iterator[OpenRequest]:
     """Record provider health metrics for the request that the block sends. The dispatcher measures rate limits."""
     request = OpenRequest(current_pool.get(), time.monotonic())
     _open.add(request)
-    for rate in ("gpt_replies_per_min", "gpt_errors_per_min", "gpt_throttled_per_min"):
+    for rate in ("gpt_replies_per_min", "gpt_errors_per_min", "gpt_throttled_per_min", "gpt_unattributed_per_min"):
         record(rate, 0)  # Otherwise a rule would see no data instead of zero.
     note("gpt_calls_unanswered", f"the model endpoint at {host} does not answer")
     try:
