@@ -199,7 +199,9 @@ class Callers:
             assert answer.status == 429, answer
             answer = await self.post(user, path, NEW_TURNS[path])
         assert refusal.is_from_gateway
-        assert (answer.status, answer.content_type, answer.body) == (429, refusal.content_type, refusal.body)
+        # Only the owner can say that a refusal is definite.
+        body = refusal.body.replace('"definite": true', '"definite": false')
+        assert (answer.status, answer.content_type, answer.body) == (429, refusal.content_type, body)
         assert answer.retry_after_s >= 1
 
     async def obey_retry_after(self, user: str) -> None:
