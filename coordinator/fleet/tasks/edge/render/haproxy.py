@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterable
 from dataclasses import replace
 
 from coordinator.fleet.tasks.edge.model import (
@@ -76,19 +77,13 @@ def render_haproxy(edge: Edge) -> str:
         line if each.weight else f"{line} track agent_backend/{each.id}"
         for line, each in zip(servers, targets.values(), strict=True)
     ]
-    # A request stays in its backend. Without these, its repeat would get status 503 once all checks have failed.
-    last_resorts = ["option allbackups"]
-    last_resorts += [
-        f"server {each.id}:unchecked {each.address} weight {each.weight} tcp-ut 10s no-check backup"
-        for each in edge.backends
-    ]
     server_options = f"pool-purge-delay 60s init-addr libc,none{backend_tls}"
     stranger_rates = f"gpc0_rate({STRANGERS_PERIOD_S}s),gpc1_rate({STRANGERS_PERIOD_S}s)"
     response_rules = indent(_response_rules())
     entrance_rules = _entrance_rules(edge)
+    relayed = [replace(each, address=_socket_address(relay)) for relay, each in targets.items()]
     watched_servers = [
-        f"server {each.id} {_socket_address(relay)} weight {each.weight} track agent_backend/{each.id}"
-        for relay, each in targets.items()
+        f"server {each.id} {each.address} weight {each.weight} track agent_backend/{each.id}" for each in relayed
     ]
     return f"""\
 # {NOTICE}
@@ -195,7 +190,7 @@ backend agent_backend
 {response_rules}
     option httpchk GET /health
     default-server check inter 1s fall 2 rise 1 {server_options}
-{indent(servers + last_resorts + entrance_rules)}
+{indent(servers + _last_resorts(edge.backends, "no-check tcp-ut 10s") + entrance_rules)}
 
 backend agent_watched
 {response_rules}
@@ -203,7 +198,7 @@ backend agent_watched
     # A gateway that is cut off after its heartbeats has sent junk.
     retry-on conn-failure empty-response junk-response
     default-server {server_options}
-{indent(watched_servers + last_resorts + entrance_rules)}
+{indent(watched_servers + _last_resorts(relayed, "no-check") + entrance_rules)}
 
 backend agent_unchecked
 {response_rules}
@@ -237,6 +232,13 @@ def _list_targets(edge: Edge) -> dict[str, Backend]:
     for number, entrance in enumerate(edge.entrances, start=1):
         targets[f"c{number}"] = replace(entrance, id=_entrance_name(entrance), weight=0)
     return targets
+
+
+def _last_resorts(targets: Iterable[Backend], options: str) -> list[str]:
+    """Return the gateways again as backups. A repeat cannot leave its backend, even if all checks have failed since."""
+    gateways = [each for each in targets if each.weight]
+    servers = [f"server {each.id}:unchecked {each.address} weight {each.weight} backup {options}" for each in gateways]
+    return ["option allbackups", *servers]
 
 
 def _entrance_name(entrance: Backend) -> str:
