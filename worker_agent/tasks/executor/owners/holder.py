@@ -117,8 +117,8 @@ class Stream:
         """When the last heartbeat was sent."""
         self.answered_s = -math.inf
         """When the last answered heartbeat was sent."""
-        self.first_unanswered_s = -math.inf
-        """When the first unanswered heartbeat was sent."""
+        self.unanswered_s = 0.0
+        """For how long heartbeats have been sent without any answer, apart from the stalls of this process."""
 
 
 class Held:
@@ -334,8 +334,9 @@ class Holder:
         )
 
     def _add_heartbeat(self, frame: InstanceFrame, stream: Stream, now_s: float) -> None:
-        if stream.answered_s >= stream.heartbeat_s:  # All earlier ones have been answered.
-            stream.first_unanswered_s = now_s
+        if stream.answered_s < stream.heartbeat_s:
+            # A longer gap is a stall of this process, and the answer may be waiting to be read.
+            stream.unanswered_s += min(now_s - stream.heartbeat_s, self._suspect_s / 3 + CHECK_S)
         stream.is_heartbeat_due = False
         stream.heartbeat_s = now_s
         frame.is_heartbeat = True
@@ -375,6 +376,7 @@ class Holder:
 
         for confirmation in frame.confirmations:
             stream.answered_s = max(stream.answered_s, confirmation.sent_s)
+            stream.unanswered_s = 0.0
             for attempt_id in confirmation.attempt_ids:
                 if attempt_id in stream.held:
                     _confirm(stream.held[attempt_id], confirmation.sent_s)

@@ -139,10 +139,8 @@ class Streams:
             await asyncio.wait([reader], timeout=until_tick_s(self._lease_s / 2))
             if reader.done():
                 return reader.result()
-            # Measure up to the last heartbeat instead of now, so that a stall of this process blames nobody.
-            waited_s = stream.heartbeat_s - max(stream.answered_s, stream.first_unanswered_s)
-            if stream.heartbeat_s > stream.answered_s and waited_s > self._lease_s / 3:
-                raise TimedOut(f"{address} has not answered for {waited_s:.1f} s")
+            if stream.unanswered_s > self._lease_s / 3:
+                raise TimedOut(f"{address} has not answered for {stream.unanswered_s:.1f} s")
 
     def _detach(self, stream: Stream, address: str) -> None:
         self._holder.disconnect(stream)

@@ -33,7 +33,8 @@ class Call:
         shard_map = Mock(poll_workers=AsyncMock(return_value={"w1:1"}), wait_for_workers=asyncio.sleep, refresh=table)
         link = Mock(dispatch=Mock(Attach=lambda: self))
         calls = Mock(connect=AsyncMock(return_value=link), map=shard_map)
-        clock = Mock(monotonic=asyncio.get_running_loop().time)
+        self.stalled_s = 0.0
+        clock = Mock(monotonic=lambda: asyncio.get_running_loop().time() + self.stalled_s)
         self.holder = Holder(clock, Random(1), LEASE_S, 3, Mock())
         self.holder.offer(PoolOffer(), 1)
         self.streams = Streams(self.holder, InstanceHello(), calls, clock, LEASE_S)
@@ -73,3 +74,16 @@ async def test_an_instance_with_attempts_leaves_a_silent_worker(call: Call) -> N
     await asyncio.sleep(0.8 * LEASE_S)
     call.cancel.assert_called()
     assert call.holder.held
+
+
+async def test_an_instance_does_not_blame_a_worker_for_its_own_stall(call: Call) -> None:
+    """After a stall, its timers send a heartbeat before it reads the answer to the last one."""
+    call.running.set()
+    await asyncio.sleep(LEASE_S - 2)
+    call.running.clear()
+    await asyncio.sleep(1)
+    call.stalled_s = LEASE_S / 2
+    await asyncio.sleep(1.5)
+    call.running.set()
+    await asyncio.sleep(LEASE_S)
+    call.cancel.assert_not_called()
