@@ -78,5 +78,5 @@ async def find_shard_workers(calls: StateCalls, timeout_s: float) -> set[str]:
     """Return the shard workers' gRPC addresses. Without the masters, use the last known shard map."""
     shard_map = calls.map
     with suppress(CoordinatorError):
-        await shard_map.poll(timeout_s)
+        await shard_map.poll_workers(timeout_s)
     return shard_map.cached.worker_addresses() if shard_map.cached else set()

@@ -113,7 +113,7 @@ async def _open_context(
     stack.push_async_callback(links.close)
     session = config.session.for_worker(settings.stateless)
     shard_workers = partial(find_shard_workers, client.state_calls, session.heartbeat_s)
-    relays = Relays(links, shard_workers, client.worker_connections.retire)
+    relays = Relays(links, shard_workers, client.worker_connections.retire, is_instance=settings.stateless)
     stack.push_async_callback(relays.close)
     client.worker_connections.use_links(links.channel, relays.grpc_address)
 

@@ -34,6 +34,9 @@ PROBE_S_MAX = 5.0
 SEARCH_S_MAX = 20.0
 """The longest pauses between two direct probes, and between two rounds of detours. Each try costs a handshake, and
 every instance tries while a worker is down or slow: at one round a second, 100 instances would make 400 a second."""
+FAILOVER_S = 4.0
+"""An instance's pause before a detour to a worker whose machine refuses connections. That worker is most likely dead,
+and leaves the shard map meanwhile. The searches of a hundred instances would hold up the workers that replace it."""
 CANDIDATES_MAX = 3
 """How many third workers are tried in one round."""
 
@@ -54,11 +57,18 @@ class Relays:
     Args:
         workers: Returns the gRPC addresses of the shard workers.
         on_rerouted: Called with a worker's address after `grpc_address` has changed for it.
+        is_instance: This worker has no shards, so no replica depends on a quick detour.
     """
 
     def __init__(
-        self, links: Links, workers: Callable[[], Awaitable[Collection[str]]], on_rerouted: Callable[[str], None]
+        self,
+        links: Links,
+        workers: Callable[[], Awaitable[Collection[str]]],
+        on_rerouted: Callable[[str], None],
+        *,
+        is_instance: bool = False,
     ) -> None:
+        self._is_instance = is_instance
         self.detours: dict[str, Detour] = {}
         self._links = links
         self._workers = workers
@@ -70,7 +80,7 @@ class Relays:
 
     async def close(self) -> None:
         """End all detours."""
-        self._links.on_broken = lambda _: None
+        self._links.on_broken = lambda *_: None
         await self._tasks.close()
 
     def grpc_address(self, address: str) -> str:
@@ -79,14 +89,15 @@ class Relays:
 
     # Finding a detour
 
-    def _on_broken(self, address: str) -> None:
+    def _on_broken(self, address: str, was_refused: bool) -> None:
         if address not in self._watched:
             self._watched.add(address)
-            self._tasks.spawn(self._watch(address))
+            delay_s = FAILOVER_S if was_refused and self._is_instance else 0
+            self._tasks.spawn(self._watch(address, search_delay_s=delay_s))
 
-    async def _watch(self, address: str) -> None:
+    async def _watch(self, address: str, *, search_delay_s: float) -> None:
         """Look for detours until the direct way works again, or the worker has no shards."""
-        search = self._tasks.spawn(self._keep_detour(address))
+        search = self._tasks.spawn(self._keep_detour(address, search_delay_s))
         backoff = Backoff(RETRY_S, PROBE_S_MAX, random.Random(), jitter=0.25)
         try:
             while (address in self._links.broken or address in self.detours) and address in await self._workers():
@@ -101,10 +112,13 @@ class Relays:
             if address in self.detours:
                 self._route(address, None)
 
-    async def _keep_detour(self, address: str) -> None:
+    async def _keep_detour(self, address: str, delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
         backoff = Backoff(RETRY_S, SEARCH_S_MAX, random.Random(), jitter=0.25)
         while True:
-            others = {*await self._workers()} - {address, self._links.own_address, *self._links.broken, *self.detours}
+            workers = set(await self._workers())
+            unusable = {address, self._links.own_address, *self._links.broken, *self.detours}
+            others = workers - unusable if address in workers else set()
             for via in random.sample(sorted(others), min(len(others), CANDIDATES_MAX)):
                 async with self._open(via, address) as detour:
                     if await self._links.probe(address, detour.peer_address) and address in self._links.broken:

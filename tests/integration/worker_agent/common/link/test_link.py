@@ -1,10 +1,12 @@
 """Calls over a link, to another worker and to the worker itself."""
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.msgpack import encode
@@ -25,8 +27,9 @@ from coordinator.common.model.errors import (
 from coordinator.common.rpc.channels import MESSAGE_BYTES_MAX
 from coordinator.common.runtime.ticks import Activity
 from tests.support.link import peer_port
+from tests.support.waiting import WAIT_S
 from worker_agent.cluster.telemetry import speed
-from worker_agent.common.link import calls
+from worker_agent.common.link import calls, client, relay
 from worker_agent.common.link.calls import MESSAGE, OPEN, PIECE, WINDOW_BYTES, Call
 from worker_agent.common.link.client import Links
 from worker_agent.common.link.server import LinkServer
@@ -154,6 +157,46 @@ async def test_an_error_is_definite_only_if_nothing_was_sent(pair: Pair) -> None
         await asyncio.sleep(0.01)
     with pytest.raises(Unreachable, match=f"peer port {pair.server.address}"):
         await pair.get("again")
+
+
+@only_remote
+async def test_a_slow_dial_is_no_broken_link(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A search for detours would ask a busy peer for further handshakes."""
+    find_peer_port = pair.links.find_peer_port
+
+    async def find_slowly(address: str) -> str:
+        await asyncio.sleep(0.5)
+        assert not pair.links.broken
+        return await find_peer_port(address)
+
+    monkeypatch.setattr(client, "ANSWER_CHECK_S", 0.01)
+    monkeypatch.setattr(pair.links, "find_peer_port", find_slowly)
+    assert (await pair.get("slow", WAIT_S)).task.id == "slow"
+
+
+@only_remote
+@pytest.mark.parametrize("stays_in_map", [False, True])
+async def test_a_worker_that_refuses_gets_a_detour_only_if_it_stays_in_the_map(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, stays_in_map: bool
+) -> None:
+    """Usually it is dead. But a firewall can refuse too."""
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        refusing = f"127.0.0.1:{unused.getsockname()[1]}"
+        workers = {pair.address, refusing}
+        monkeypatch.setattr(relay, "FAILOVER_S", 0.5)
+        relays = relay.Relays(pair.links, AsyncMock(return_value=workers), Mock(), is_instance=True)
+        with pytest.raises(Unreachable):
+            await pair.links.ping(refusing)
+        probe = AsyncMock(return_value=False)
+        monkeypatch.setattr(pair.links, "probe", probe)
+        await asyncio.sleep(0.1)
+        if not stays_in_map:
+            workers.remove(refusing)
+        await asyncio.sleep(1)
+        await relays.close()
+    has_tried_detour = any(len(each.args) == 2 for each in probe.call_args_list)
+    assert has_tried_detour == stays_in_map
 
 
 @only_remote
