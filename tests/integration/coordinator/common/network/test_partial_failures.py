@@ -22,6 +22,13 @@ STALL_S = 10.0
 
 
 def cut_links(directory: Path) -> None:
+    def health_status(host: int) -> int:
+        try:
+            load.request(host, "/health")
+        except urllib.error.HTTPError as error:
+            return error.code
+        return 200
+
     with loaded_cluster(directory) as load:
         epochs = [each.epoch for each in load.client.shards.list().shards]
         with load.fault("one cut link", cut((4, 5), (5, 4))):
@@ -32,8 +39,7 @@ def cut_links(directory: Path) -> None:
         with load.fault("a worker without peers", cut((4, 5), (4, 6), (5, 4), (6, 4))):
             wait_until(lambda: load.has_problem("w4 is cut off from w5, w6"), "a warning")
             assert all(set(each.in_sync) == {"w5", "w6"} for each in load.client.shards.list().shards)
-            with pytest.raises(urllib.error.HTTPError, match="503"):
-                load.request(4, "/health")
+            wait_until(lambda: health_status(4) == 503, "its gateway has heard of it")
         with load.fault("a silent machine", cut(*((4, each) for each in (*MASTERS, 5, 6, OPERATOR)))):
             pass
 
