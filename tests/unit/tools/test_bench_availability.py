@@ -3,17 +3,18 @@
 import json
 import math
 from collections import Counter
-from itertools import count, islice, takewhile
+from itertools import count, cycle, islice, takewhile
 
 import pytest
 
-from tools.benchmarks.availability import capacity, report
+from tools.benchmarks.availability import report
 from tools.benchmarks.availability.app import WORDS
 from tools.benchmarks.availability.faults import FAULTS
 from tools.benchmarks.availability.load import CALLERS, RECOMMENDED, REQUESTS_MIN, Caller, Load, Request
 from tools.benchmarks.availability.plan import BUSY, SCENARIOS, Plan
 from tools.benchmarks.availability.reply import BadAnswer, Reply
 from tools.benchmarks.availability.report import Outcome
+from tools.benchmarks.host import capacity
 from worker_agent.tasks.gateway.responses import encode_event
 
 STREAM = next(each for each in CALLERS if each.name == "nginx-stream")
@@ -67,6 +68,15 @@ async def test_the_load_follows_the_machine(idle_share: float, share_at_ten: flo
     wanted_share = capacity.NEARLY_FULL_SHARE if is_nearly_full else capacity.half_of_capacity(idle_share)
     rate_per_s = await capacity.find_rate(busy_at, idle_share=idle_share, wanted_share=wanted_share)
     assert await busy_at(rate_per_s) == pytest.approx(wanted_share, abs=0.03)
+
+
+async def test_the_search_settles_on_a_host_whose_speed_keeps_changing() -> None:
+    costs = cycle([0.02, 0.03])
+
+    async def busy_at(rate_per_s: float) -> float:
+        return 0.2 + rate_per_s * next(costs)
+
+    assert 13 < await capacity.find_rate(busy_at, idle_share=0.2, wanted_share=0.6) < 20
 
 
 async def test_a_rate_that_other_programs_have_pushed_down_is_refused() -> None:

@@ -14,8 +14,10 @@ from tools.benchmarks.objectives.benchmark import Request
 from tools.benchmarks.objectives.plan import PARTS, Run
 from tools.benchmarks.overload import benchmark as overload
 from tools.benchmarks.overload.turn import arrival_times
+from tools.benchmarks.page.objectives import Verdict, findings
 from tools.benchmarks.page.overload import ORDINARY_PORT, WITH_CRITICAL_WORK
 from tools.benchmarks.page.render import render_benchmarks, render_front_page
+from tools.benchmarks.page.selection import Selection
 from tools.benchmarks.records import FRONT_PAGE, OBJECTIVES, PAGE, Origin, Record
 from tools.benchmarks.result import OURS, Emit, Result
 from tools.dev.environment import ROOT
@@ -188,6 +190,17 @@ def test_a_run_that_was_cut_off_resumes_with_the_failed_and_the_missing_parts(tm
     assert parts.begun == ["fleet", "compute", "availability"]
     assert not run.unfinished()
     assert Run.among(records.load(tmp_path), is_halved=False).results() == run.results()
+
+
+def test_a_part_that_ended_early_can_miss_its_objective_but_not_meet_it() -> None:
+    def verdict_of(results: list[Result]) -> Verdict:
+        record = replace(Run.among(WHOLE, is_halved=False).records["fleet"], is_complete=False, results=results)
+        return findings(Selection(Run(False, {"fleet": record}).results()))[0].verdict
+
+    all_work = result("instances_with_work", 100)
+    no_failures = [result("failed_requests", 0, phase=phase) for phase in ("steady", "kills", "restart")]
+    assert verdict_of([all_work, *no_failures]) is Verdict.NOT_SHOWN
+    assert verdict_of([all_work, result("failed_requests", 1, phase="kills")]) is Verdict.MISSED
 
 
 def test_a_single_part_replaces_only_its_own_record(tmp_path: Path, parts: Parts) -> None:

@@ -58,7 +58,7 @@ def test_goodput_counts_whole_replies_that_began_and_ended_in_time() -> None:
 def test_an_unfinished_turn_and_a_refused_call_are_lost() -> None:
     report = report_of(PROMPT, REFUSED, Turn(ANN, sent_s=10, failure="unfinished", ended_s=40), PROMPT)
     report.p0_turns.append(REFUSED)
-    assert "refusals=1 lost=2 | first_token=500/30000" in report.describe()
+    assert "refusals=1 lost=2 | first_token=500/30000 p0=inf/inf" in report.describe()
 
 
 @pytest.mark.parametrize("capacity_per_s", [2, 9.9, 10, 75])

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import math
 import sys
 import time
 from collections import Counter
@@ -22,7 +23,7 @@ import uvloop
 
 from coordinator.client import AsyncClusterClient
 from coordinator.common.runtime.open_files import raise_open_file_limit
-from tools.benchmarks.availability import capacity, report
+from tools.benchmarks.availability import report
 from tools.benchmarks.availability.app import RUNS_KEY, TALK_S
 from tools.benchmarks.availability.faults import FAULTS
 from tools.benchmarks.availability.load import Load, Request
@@ -31,14 +32,14 @@ from tools.benchmarks.availability.reply import BadAnswer
 from tools.benchmarks.availability.report import Outcome
 from tools.benchmarks.availability.sender import Sender
 from tools.benchmarks.availability.site import Site, install_programs
-from tools.benchmarks.host.slowdown import BusyMeter
+from tools.benchmarks.host import capacity
+from tools.benchmarks.host.slowdown import BusyMeter, measure_busy, measure_idle
 from tools.benchmarks.host.speed import Repeats
 from tools.benchmarks.result import OURS, Params
 
 MARGIN_S = 3.0
 """An interval begins this long before its fault, so that it has the requests that the fault finds under way. It also
 lasts at least this long after the recovery."""
-PROBE_S = 5.0
 MINUTE_S = 60.0
 WARM_UP_S = 10.0
 WARM_UP_TIMEOUT_S = 120.0
@@ -65,7 +66,10 @@ class Campaign:
             await self._run_faults()
             await self._check_counters()
         if BUSY in self._plan.scenarios:  # Last, so that the verdict stands even if the cluster does not recover.
-            await self._run_busy()
+            try:
+                await self._run_busy()
+            except RuntimeError as error:  # Failing the run would have all faults repeated.
+                print(f"{BUSY} has no result: {error}", file=sys.stderr, flush=True)
             await self._check_counters()
 
     async def _warm_up(self) -> None:
@@ -84,7 +88,7 @@ class Campaign:
         if self._plan.rate_per_s:
             return Load(self._plan.callers, self._plan.rate_per_s)
         for _ in self._repeats.attempts(_emit, OURS, {"search": "capacity"}):
-            idle_share = await _measure_idle()
+            idle_share = await measure_idle()
             load = await self._find_load(idle_share=idle_share, wanted_share=capacity.half_of_capacity(idle_share))
         return load
 
@@ -107,9 +111,14 @@ class Campaign:
         """Return the outcomes of the attempt that counts."""
         params: Params = {"fault": fault, "number": number}
         for emit in self._repeats.attempts(_emit, OURS, params, is_repeatable=FAULTS[fault].is_repeatable):
+            failure = None
             async with self._offering(load) as outcomes:
                 meter = BusyMeter()
-                recovered_s = await self._cause(fault, interval_s=interval_s)
+                try:
+                    recovered_s = await self._cause(fault, interval_s=interval_s)
+                except Exception as error:  # What a fault has cost counts all the more if the cluster stays broken.
+                    failure = error
+                    recovered_s = math.inf
                 busy_percent = 100 * meter.share()
             _print_costs(
                 f"{fault} (whole after {recovered_s:.0f} s, machine {busy_percent:.0f} % busy)", outcomes, load
@@ -122,11 +131,13 @@ class Campaign:
                 emit(OURS, "bad_requests", cost.problems.total(), "requests", callers_params)
                 emit(OURS, "lost_s", cost.lost_s, "s of traffic", callers_params)
                 emit(OURS, "delay_s_max", cost.delay_s_max, "s", callers_params)
+            if failure:
+                raise failure
         return outcomes
 
     async def _run_busy(self) -> None:
         for emit in self._repeats.attempts(_emit, OURS, {"fault": BUSY}):
-            load = await self._find_load(idle_share=await _measure_idle(), wanted_share=capacity.NEARLY_FULL_SHARE)
+            load = await self._find_load(idle_share=await measure_idle(), wanted_share=capacity.NEARLY_FULL_SHARE)
             busy_percent = 100 * await self._probe(load.rate_per_s)
             async with self._offering(load) as outcomes:
                 recovered_s = await self._cause("kill-worker", interval_s=self._plan.interval_s_max)
@@ -147,7 +158,7 @@ class Campaign:
         """Return how busy a rate keeps the machine."""
         async with self._offering(Load(self._plan.callers, rate_per_s)):
             await asyncio.sleep(TALK_S)  # From then on, as many requests end as begin.
-            busy_share = await _measure_busy()
+            busy_share = await measure_busy()
         print(
             f"at {rate_per_s:.1f} requests a second, it is {100 * busy_share:.0f} % busy", file=sys.stderr, flush=True
         )
@@ -197,17 +208,6 @@ class Campaign:
         print(f"ran twice: {repeated or 'none'}; answered but not stored: {forgotten or 'none'}", file=sys.stderr)
         _emit(OURS, "ran_twice", len(repeated), "requests", {})
         _emit(OURS, "answered_but_not_stored", len(forgotten), "requests", {})
-
-
-async def _measure_busy() -> float:
-    meter = BusyMeter()
-    await asyncio.sleep(PROBE_S)
-    return meter.share()
-
-
-async def _measure_idle() -> float:
-    """Take the lower of two measurements, because the first may still see the end of a start or a repair."""
-    return min(await _measure_busy(), await _measure_busy())
 
 
 def _print_costs(heading: str, outcomes: Sequence[Outcome], load: Load) -> None:

@@ -5,6 +5,7 @@ It needs root, for cgroups, and about 150 MiB for each instance. `--instances` s
 - `start`: the CPU time with which one instance begins to take tasks, around the tenth and for the last ones.
 - `idle`: the CPU use of an instance, and what each adds to the leader's and a shard worker's. The size at which
   those would use half a core extends the straight line through their use with no instances and with all.
+- `search`: the rate of requests that takes a third of the CPU time which the idle fleet leaves.
 - `steady`, `kills`, `restart`: requests arrive while nothing happens; while a shard worker, a working instance and
   the leader are killed in turn; and while ten instances restart at once. None may fail.
 - `spread`: how many instances take a task when there are enough for all.
@@ -25,15 +26,17 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-import psutil
 import uvloop
 
 from coordinator.client.client import TIMEOUT_S
 from coordinator.common.runtime.open_files import raise_open_file_limit
+from coordinator.common.runtime.ticks import IDLE_AFTER_S
 from tools.benchmarks.fleet.instances import Instances
 from tools.benchmarks.growth.quotas import CpuGroup, cpu_groups
+from tools.benchmarks.host import capacity
+from tools.benchmarks.host.slowdown import BusyMeter, measure_busy, measure_idle
 from tools.benchmarks.result import OURS, Emit
-from tools.benchmarks.scale.scenario import Scenario
+from tools.benchmarks.scale.scenario import RECOVERY_TIMEOUT_S, Scenario
 from tools.benchmarks.stream.systems import cpu_s
 
 OPTIONS = ("instances",)
@@ -47,6 +50,8 @@ SETTLING_S = 10.0
 STARVED_CORES = 0.05
 PROMPT_S = 3.0
 """A request's task takes 1 s."""
+START_S_MAX = 30
+"""The time limit for starting the fleet is this long for each daemon."""
 SPREAD_ROUNDS_MAX = 4
 SPREAD_TASKS_EACH = 4
 SPREAD_TASK_S = 3.0
@@ -73,15 +78,16 @@ class CpuUse(NamedTuple):
 def run(emit: Emit, instances: int = 100) -> None:
     """Measure a fleet, in about ten minutes for a hundred instances."""
     durations = Durations(idle_s=30, steady_s=20, kill_interval_s=12, starved_s=30, recovering_s=45)
-    _measure(emit, instances, durations)
+    _measure(emit, instances, durations, searches_rate=True)
 
 
 def run_quick(emit: Emit, instances: int = 4) -> None:
     """Check the benchmark. Kills are too short for a request to time out."""
-    _measure(emit, instances, Durations(idle_s=2, steady_s=2, kill_interval_s=2, starved_s=2, recovering_s=3))
+    durations = Durations(idle_s=2, steady_s=2, kill_interval_s=2, starved_s=2, recovering_s=3)
+    _measure(emit, instances, durations, searches_rate=False)
 
 
-def _measure(emit: Emit, count: int, durations: Durations) -> None:
+def _measure(emit: Emit, count: int, durations: Durations, *, searches_rate: bool) -> None:
     def report(phase: str, metric: str, value: float, unit: str) -> None:
         print(f"{count} instances, {phase}: {metric} = {value:.6g} {unit}", file=sys.stderr, flush=True)
         emit(OURS, metric, value, unit, {"instances": count, "phase": phase})
@@ -94,7 +100,7 @@ def _measure(emit: Emit, count: int, durations: Durations) -> None:
         fleet = Instances(Path(directory), count=count, servers=servers, instances=instances)
         phases = _Phases(fleet, Scenario(fleet, report), durations)
         with fleet.cluster:
-            uvloop.run(phases.run(servers=servers, instances=instances))
+            uvloop.run(phases.run(servers=servers, instances=instances, searches_rate=searches_rate))
 
 
 class _Phases:
@@ -104,16 +110,19 @@ class _Phases:
         self._report = scenario.report
         self._durations = durations
 
-    async def run(self, *, servers: CpuGroup, instances: CpuGroup) -> None:
+    async def run(self, *, servers: CpuGroup, instances: CpuGroup, searches_rate: bool) -> None:
         scenario = self._scenario
         async with scenario.connected():
-            await self._fleet.start(scenario.client, self._fleet.shard_worker_ids)
-            await scenario.wait_until_whole(self._fleet.shard_worker_ids)
+            async with asyncio.timeout(START_S_MAX * len(self._fleet.shard_worker_ids)):
+                await self._fleet.start(scenario.client, self._fleet.shard_worker_ids)
+                await scenario.wait_until_whole(self._fleet.shard_worker_ids)
             alone = await self._measure_idle(instance_ids=[])
-            async with scenario.phase("start"):
+            async with scenario.phase("start"), asyncio.timeout(START_S_MAX * len(self._fleet.instance_ids)):
                 await self._start_instances()
             async with scenario.phase("idle"):
                 self._report_idle(alone, await self._measure_idle(self._fleet.instance_ids))
+            if searches_rate:
+                await self._choose_rate()
             async with scenario.phase("steady"), scenario.load("steady"):
                 await self._measure_steady()
             async with scenario.phase("spread"):
@@ -164,10 +173,22 @@ class _Phases:
                 size = (50 - alone_percent) / each_percent
                 self._report("idle", f"{name}_instances_at_half_a_core", size, "instances")
 
+    async def _choose_rate(self) -> None:
+        async def busy_at(rate_per_s: float) -> float:
+            self._fleet.requests_per_s = rate_per_s
+            async with self._scenario.load("search"):
+                await asyncio.sleep(IDLE_AFTER_S)  # An instance costs more for that long after each request.
+                return await measure_busy()
+
+        idle_share = await measure_idle()
+        self._report("search", "idle_machine_cpu", 100 * idle_share, "%")
+        wanted_share = capacity.third_of_capacity(idle_share)
+        self._fleet.requests_per_s = await capacity.find_rate(busy_at, idle_share=idle_share, wanted_share=wanted_share)
+
     async def _measure_steady(self) -> None:
-        psutil.cpu_percent()
+        meter = BusyMeter()
         use = await self._measure_cpu(self._fleet.instance_ids, self._durations.steady_s)
-        self._report("steady", "machine_cpu", psutil.cpu_percent(), "%")
+        self._report("steady", "machine_cpu", 100 * meter.share(), "%")
         self._report("steady", "requests_per_s", self._fleet.requests_per_s, "1/s")
         for name, percent in use._asdict().items():
             self._report("steady", f"{name}_cpu", percent, "% of a core")
@@ -190,7 +211,9 @@ class _Phases:
     async def _kill_in_turn(self) -> None:
         interval_s = self._durations.kill_interval_s
         await self._scenario.kill_worker(self._fleet.shard_worker_ids[0], interval_s)
-        await self._scenario.kill_worker(await self._find_working_instance(), interval_s)
+        async with asyncio.timeout(RECOVERY_TIMEOUT_S):
+            working = await self._find_working_instance()
+        await self._scenario.kill_worker(working, interval_s)
         await self._scenario.kill_leader(interval_s)
 
     async def _find_working_instance(self) -> str:

@@ -7,6 +7,7 @@ value. A cgroup around the benchmark would turn off the sharing between sessions
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -25,6 +26,7 @@ SHARE_VARIABLE = "BENCH_CPU_SHARE"
 """A benchmark's own child processes need the share too."""
 RUNAWAY_US = 1_000_000
 """Linux kills a taker that computes for so long without sleeping. Otherwise a bug in it could hang the machine."""
+PROBE_S = 5.0
 
 
 def cpu_share() -> float:
@@ -80,6 +82,18 @@ class BusyMeter:
         """Return the busy share since the meter was created."""
         available_s = (time.monotonic() - self._begun_s) * len(usable_cores()) * cpu_share()
         return 1 - (_idle_s() - self._idle_before_s) / available_s
+
+
+async def measure_busy() -> float:
+    """Return the busy share of the next `PROBE_S`."""
+    meter = BusyMeter()
+    await asyncio.sleep(PROBE_S)
+    return meter.share()
+
+
+async def measure_idle() -> float:
+    """Take the lower of two measurements, because the first may still see the end of a start or a repair."""
+    return min(await measure_busy(), await measure_busy())
 
 
 def _idle_s() -> float:

@@ -39,7 +39,7 @@ SCENARIO_S = 50
 SETTLED_S = 180
 """About a thousand requests, of which ten may be late."""
 RISES_S = {
-    "chat": summary.QUICK_S,
+    "chat": summary.RISING.end_s,
     "chat-10": summary.SETTLED.start_s + SETTLED_S,
     "compute": summary.SETTLED.start_s + SETTLED_S,
 }
@@ -77,8 +77,6 @@ def run(request: Request, on_result: Callable[[Result], None]) -> Run:
         print(f"objectives: {name} begins, and takes about {PARTS[name].budget_minutes} minutes", file=sys.stderr)
         repeats_s = 0 if request.is_quick else plan.spare_s(names[index:], elapsed_s=time.monotonic() - begun_s)
         ended[name] = _run_part(name, request, Repeats(repeats_s), on_result)
-        if request.origin:
-            records.save(ended[name], request.root / plan.path_of(name, is_halved=request.is_halved))
     return Run(request.is_halved, ended)
 
 
@@ -108,14 +106,18 @@ def _run_part(name: str, request: Request, repeats: Repeats, on_result: Callable
     except Exception:
         traceback.print_exc()
         print(f"objectives: {name} has failed; the other parts go on", file=sys.stderr)
-    return Record(
-        name=OBJECTIVES,
-        arguments=plan.arguments_of(name, is_halved=request.is_halved),
-        origin=request.origin or records.UNRECORDED,
-        duration_s=round(time.monotonic() - begun_s),
-        is_complete=is_complete,
-        results=results,
-    )
+    finally:  # Also after Ctrl-C, because the results so far may have taken hours.
+        record = Record(
+            name=OBJECTIVES,
+            arguments=plan.arguments_of(name, is_halved=request.is_halved),
+            origin=request.origin or records.UNRECORDED,
+            duration_s=round(time.monotonic() - begun_s),
+            is_complete=is_complete,
+            results=results,
+        )
+        if request.origin:
+            records.save(record, request.root / plan.path_of(name, is_halved=request.is_halved))
+    return record
 
 
 def measure(name: str, emit: Emit, request: Request, repeats: Repeats) -> None:

@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tools.benchmarks.records import OBJECTIVES, RECORDED, Record
-from tools.benchmarks.result import Result
+from tools.benchmarks.result import OURS, Result
 
 TIME_S_MAX = 90 * 60
+UNFINISHED = "unfinished_parts"
 
 
 class Part(NamedTuple):
@@ -73,9 +74,11 @@ class Run:
         return [part for part in PARTS if part not in self.records or not self.records[part].is_complete]
 
     def results(self) -> list[Result]:
-        """Return all results, each under the name of the benchmark that has measured it."""
-        return [
-            replace(result, name=PARTS[part].benchmark)
-            for part, record in self.records.items()
-            for result in record.results
-        ]
+        """Return all results, each under the name of its benchmark, and UNFINISHED for a part that ended early."""
+        results = []
+        for part, record in self.records.items():
+            benchmark = PARTS[part].benchmark
+            results += [replace(each, name=benchmark) for each in record.results]
+            if not record.is_complete:
+                results.append(Result(benchmark, OURS, UNFINISHED, 1, "parts", {}))
+        return results

@@ -116,7 +116,8 @@ class Report:
     def _delays_ms(self) -> dict[str, list[float]]:
         delays_s = {
             "first_token": _first_token_delays_s(self.turns),
-            "p0": _first_token_delays_s(self.p0_turns),
+            # A call that is refused, or that fails at once, is not a prompt one.
+            "p0": [turn.first_token_delay_s if turn.is_answered else math.inf for turn in self.p0_turns],
             "last_token": [turn.last_token_delay_s for turn in self.turns if turn.is_answered],
             **self.own_delays_s,
             "harness_lag": self.harness_lags_s,

@@ -6,6 +6,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from tools.benchmarks.availability.load import RECOMMENDED, REQUESTS_MIN
+from tools.benchmarks.objectives.plan import UNFINISHED
 from tools.benchmarks.page import availability, overload, scaling, targets
 from tools.benchmarks.page.selection import Selection
 from tools.benchmarks.page.tables import NO_RESULT, ZERO, cell, table
@@ -60,13 +61,20 @@ def instances_target(*, is_halved: bool) -> int:
 
 def findings(run: Selection, *, is_halved: bool = False) -> list[Finding]:
     """Evaluate a run, in the order of OBJECTIVES."""
+    instances_min = instances_target(is_halved=is_halved)
     return [
-        _horizontal_scaling(run, instances_min=instances_target(is_halved=is_halved)),
-        _response_time(run),
-        _availability(run),
-        _autoscaling_latency(run),
-        _utilization(run),
+        _unless_unfinished(_horizontal_scaling(run, instances_min=instances_min), run.benchmark("fleet")),
+        _unless_unfinished(_response_time(run), run.benchmark("overload")),
+        _unless_unfinished(_availability(run), run.benchmark("availability")),
+        _unless_unfinished(_autoscaling_latency(run), run.benchmark("scaling")),
+        _unless_unfinished(_utilization(run), run.benchmark("scaling")),
     ]
+
+
+def _unless_unfinished(finding: Finding, results: Selection) -> Finding:
+    if finding.verdict is Verdict.MET and results.values(UNFINISHED):
+        return finding._replace(verdict=Verdict.NOT_SHOWN)
+    return finding
 
 
 def objectives(run: Selection, *, page: str = "") -> str:
@@ -79,11 +87,12 @@ def objectives(run: Selection, *, page: str = "") -> str:
 
 
 def _horizontal_scaling(run: Selection, *, instances_min: int) -> Finding:
-    condition = "Mostly idle, on one machine, at ten requests a second"
     fleet = run.benchmark("fleet")
     working = fleet.value("instances_with_work")
-    failed = scaling.fleet_total(run, "failed_requests")
-    if working is None or failed is None:
+    failures = [each for phase in scaling.JUDGED_PHASES for each in fleet.values("failed_requests", phase=phase)]
+    failed = sum(failures)
+    condition = "Mostly idle, on one machine"
+    if working is None or (not failed and len(failures) < len(scaling.JUDGED_PHASES)):
         return Finding(NO_RESULT, Verdict.NOT_SHOWN, condition)
     if failed or fleet.values("not_completed"):
         verdict = Verdict.MISSED

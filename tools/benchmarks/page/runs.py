@@ -66,6 +66,7 @@ def _figure_table(runs: Sequence[Run]) -> str:
 
 def _figures(run: Run) -> Iterator[Figure]:
     results = Selection(run.results())
+    yield Figure("Requests a second among the instances", results.benchmark("fleet").value("requests_per_s"))
     yield Figure("Failed requests among the instances", fleet_total(results, "failed_requests"), ZERO)
 
     worker = overload.one_worker(results)

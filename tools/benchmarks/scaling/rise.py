@@ -20,7 +20,8 @@ from tools.benchmarks.stream.systems import PROVIDER
 from tools.dev.models import api_server
 
 FIRST_REQUESTS = 8
-FIRST_INTERVAL_S = 1.0
+FIRST_CPU_S = 0.3
+"""The instance has this much CPU time for each of the first requests, so that the pool does not grow yet."""
 QUIET_REQUESTS = 30
 QUIET_SHARE = 0.6
 """How full the one instance is while a request's cost is measured. On an emptier one, a turn costs more than later."""
@@ -137,7 +138,7 @@ async def _measure(cluster: LocalCluster, group: PoolGroup, *, rise: Rise, durat
 
 async def _run_quietly(send: Send, group: PoolGroup, instance_cores: float) -> float:
     """Offer a load that one instance carries, and return the CPU time of a request."""
-    rough_cpu_s = await _run_evenly(send, group, count=FIRST_REQUESTS, interval_s=FIRST_INTERVAL_S)
+    rough_cpu_s = await _run_evenly(send, group, count=FIRST_REQUESTS, interval_s=FIRST_CPU_S / instance_cores)
     interval_s = rough_cpu_s / (QUIET_SHARE * instance_cores)
     return await _run_evenly(send, group, count=QUIET_REQUESTS, interval_s=interval_s)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from statistics import median
 
 FIRST_RATE_PER_S = 5.0
 """Half of a slow machine carries little more, and a probe that overloads it spoils the next ones."""
@@ -22,6 +23,11 @@ def half_of_capacity(idle_share: float) -> float:
     return idle_share + (1 - idle_share) / 2
 
 
+def third_of_capacity(idle_share: float) -> float:
+    """Return how busy the machine is when requests take a third of what an idle cluster leaves."""
+    return idle_share + (1 - idle_share) / 3
+
+
 async def find_rate(busy_at: Callable[[float], Awaitable[float]], *, idle_share: float, wanted_share: float) -> float:
     """Return the requests a second that make the machine `wanted_share` busy. Raises RuntimeError.
 
@@ -30,6 +36,8 @@ async def find_rate(busy_at: Callable[[float], Awaitable[float]], *, idle_share:
     if idle_share > IDLE_SHARE_MAX:
         raise RuntimeError(f"the machine is {100 * idle_share:.0f} % busy without any request; stop other programs")
     rate_per_s = FIRST_RATE_PER_S
+    too_light_per_s: list[float] = []
+    too_heavy_per_s: list[float] = []
     for _ in range(PROBES_MAX):
         # A request costs less at a higher rate, because more is batched. So one straight line is not enough.
         added_share = await busy_at(rate_per_s) - idle_share
@@ -39,5 +47,8 @@ async def find_rate(busy_at: Callable[[float], Awaitable[float]], *, idle_share:
         rate_per_s = min(RATE_PER_S_MAX, factor * probed_per_s)
         if abs(rate_per_s / probed_per_s - 1) < TOLERANCE:
             return rate_per_s
+        (too_light_per_s if factor > 1 else too_heavy_per_s).append(probed_per_s)
+    if too_light_per_s and too_heavy_per_s:  # The host's speed keeps changing, and the rate lies between these.
+        return (median(too_light_per_s) + median(too_heavy_per_s)) / 2
     # Another program would make the rate too low, which makes the faults easy and the run take hours.
     raise RuntimeError(f"the machine's CPU use did not follow the load in {PROBES_MAX} probes; stop other programs")
