@@ -142,9 +142,9 @@ def test_repeats_and_lowered_loads_are_named_with_what_was_discarded() -> None:
 
 
 def test_repeats_get_only_the_time_that_the_remaining_parts_leave() -> None:
-    assert 0 < plan.spare_s(list(PARTS), elapsed_s=0) < 600
-    assert plan.spare_s(["availability"], elapsed_s=60 * 60) == 8 * 60
-    assert plan.spare_s(["availability"], elapsed_s=80 * 60) == 0
+    assert 0 < plan.spare_s({}) < 600
+    assert plan.spare_s({"fleet": 60 * (PARTS["fleet"].budget_minutes - 4)}) == plan.spare_s({}) + 4 * 60
+    assert plan.spare_s({"fleet": 60 * 60}) == 0
 
 
 def test_each_scenario_of_overload_has_300_calls(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
@@ -72,12 +72,15 @@ def run(request: Request, on_result: Callable[[Result], None]) -> Run:
     if request.resumes:
         names = [name for name in names if name in Run(request.is_halved, ended).unfinished()]
 
-    begun_s = time.monotonic()
-    for index, name in enumerate(names):
+    for name in names:
         print(f"objectives: {name} begins, and takes about {PARTS[name].budget_minutes} minutes", file=sys.stderr)
-        repeats_s = 0 if request.is_quick else plan.spare_s(names[index:], elapsed_s=time.monotonic() - begun_s)
+        repeats_s = 0 if request.is_quick else plan.spare_s(_durations_s(ended, apart_from=name))
         ended[name] = _run_part(name, request, Repeats(repeats_s), on_result)
     return Run(request.is_halved, ended)
+
+
+def _durations_s(ended: Mapping[str, Record], *, apart_from: str) -> dict[str, float]:
+    return {name: each.duration_s for name, each in ended.items() if each.is_complete and name != apart_from}
 
 
 def _begin(request: Request) -> Run:

@@ -33,10 +33,10 @@ PARTS = {
 }
 
 
-def spare_s(remaining: Sequence[str], *, elapsed_s: float) -> float:
-    """Return the time that repeats may take now, given the parts that have yet to begin."""
-    needed_s = 60 * sum(PARTS[name].budget_minutes for name in remaining)
-    return max(0, TIME_S_MAX - elapsed_s - needed_s)
+def spare_s(durations_s: Mapping[str, float]) -> float:
+    """Return the time that repeats may take, given the parts that have ended. A run in pieces gets no more."""
+    needed_s = sum(durations_s.get(name, 60 * part.budget_minutes) for name, part in PARTS.items())
+    return max(0, TIME_S_MAX - needed_s)
 
 
 def arguments_of(part: str, *, is_halved: bool) -> list[str]:
