@@ -102,7 +102,8 @@ class LedgerRouter:
             return
         self._queue.append(queued)
         if self._sender is None or self._sender.done():
-            self._sender = asyncio.create_task(self._send_all())
+            # What nobody waits for may be queued in the middle of other work, and is sent together afterwards.
+            self._sender = asyncio.create_task(self._send_all(), eager_start=queued.reply is not None)
 
     async def _send_all(self) -> None:
         while self._queue:

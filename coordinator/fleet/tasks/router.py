@@ -333,10 +333,15 @@ class TaskRouter:
             self._queue_tasks.pop(unanswered.queue_key).cancel()
 
     def _append(self, queue_key: QueueKey, item: _Unsent) -> None:
-        if queue_key not in self._submissions:
-            self._submissions[queue_key] = []
-            self._queue_tasks[queue_key] = self._background.spawn(self._send_submissions(queue_key))
-        self._submissions[queue_key].append(item)
+        if queue_key in self._submissions:
+            self._submissions[queue_key].append(item)
+            return
+        self._submissions[queue_key] = [item]
+        # A turn has its queue to itself, so it need not wait for a batch to form.
+        sending = asyncio.create_task(self._send_submissions(queue_key), eager_start=item.submission.is_interactive)
+        if not sending.done():
+            self._queue_tasks[queue_key] = sending
+            self._background.add(sending)
 
     async def _send_submissions(self, queue_key: QueueKey) -> None:
         while queued := self._submissions[queue_key]:
@@ -362,7 +367,7 @@ class TaskRouter:
                     else:
                         self._answer(item, outcome)
         del self._submissions[queue_key]
-        del self._queue_tasks[queue_key]
+        self._queue_tasks.pop(queue_key, None)  # It is not there if this has never waited.
 
     def _move(self, item: _Unsent) -> None:
         """Requeue a submission in a separate send queue for its sender, which the sender's later ones will also use."""

@@ -61,7 +61,7 @@ def simulated_workers(world: WorkerSide) -> Iterator[None]:
         install_disks(patch, lambda: world.running.disk if world.running else None)
         _install_checks(patch, world)
         patch.setattr(driver, "MasterStream", dial)
-        patch.setattr(SerialThread, "run", lambda *call: asyncio.get_running_loop().run_in_executor(*call))
+        patch.setattr(SerialThread, "run", _run_in_executor)
         patch.setattr(shard, "Replica", partial(Replica, protections=world.protections))
         patch.setattr(logging.getLogger("worker_agent"), "handlers", [_EventLog(world)])
         patch.setattr(logging.getLogger("worker_agent"), "propagate", False)
@@ -127,3 +127,10 @@ def _install_checks(patch: pytest.MonkeyPatch, world: WorkerSide) -> None:
     hook(AssignmentTracker, "on_persisted", validate)
     hook(Router, "_wait", partial(count, "held"))
     hook(retained.RetainedCopies, "_take", partial(count, "copies deleted"))
+
+
+def _run_in_executor(thread: Any, *call: Any, on_done: Any = None) -> asyncio.Future[Any]:
+    future = asyncio.get_running_loop().run_in_executor(thread, *call)
+    if on_done:
+        future.add_done_callback(on_done)
+    return future

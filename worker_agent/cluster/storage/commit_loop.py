@@ -205,8 +205,8 @@ class CommitLoop:
         for committer, _ in batch:
             self.pin(committer)
         self._head += len(frame)
-        self._writing = self.pools.commits.run(self._file.write, start % self._log_bytes, frame)
-        self._writing.add_done_callback(partial(self._on_written, batch))
+        on_done = partial(self._on_written, batch)
+        self._writing = self.pools.commits.run(self._file.write, start % self._log_bytes, frame, on_done=on_done)
 
     def _on_written(self, batch: Sequence[tuple[Committer, RedoEntry]], done: asyncio.Future[None]) -> None:
         self._writing = None

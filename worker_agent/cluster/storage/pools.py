@@ -16,7 +16,7 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, NamedTuple
 
 STORE_THREADS = 8
 COPIES_NICE = 10
@@ -36,6 +36,16 @@ def _lower_priority() -> None:
             os.setpriority(os.PRIO_PROCESS, thread_id, os.getpriority(os.PRIO_PROCESS, thread_id) + COPIES_NICE)
 
 
+OnDone = Callable[[asyncio.Future[Any]], None]
+
+
+class _Call(NamedTuple):
+    future: asyncio.Future[Any]
+    function: Callable[..., object]
+    arguments: tuple[object, ...]
+    on_done: OnDone | None
+
+
 class SerialThread:
     """A thread that runs functions for an event loop, one at a time in FIFO order.
 
@@ -43,16 +53,22 @@ class SerialThread:
     """
 
     def __init__(self, name: str) -> None:
-        self._calls: SimpleQueue[tuple[asyncio.Future[Any], Callable[..., object], Any] | None] = SimpleQueue()
+        self._calls: SimpleQueue[_Call | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._serve, name=name, daemon=True)
         self._is_started = False
 
-    def run(self, function: Callable[..., object], *arguments: object) -> asyncio.Future[Any]:
-        """Call a function after the earlier ones, and return a future for its outcome."""
+    def run(
+        self, function: Callable[..., object], *arguments: object, on_done: OnDone | None = None
+    ) -> asyncio.Future[Any]:
+        """Call a function after the earlier ones, and return a future for its outcome.
+
+        `on_done` gets that future an iteration of the loop sooner than a callback added to it would.
+        """
         if not self._is_started:
             self._is_started = True
             self._thread.start()
-        self._calls.put((future := asyncio.get_running_loop().create_future(), function, arguments))
+        future = asyncio.get_running_loop().create_future()
+        self._calls.put(_Call(future, function, arguments, on_done))
         return future
 
     def shutdown(self) -> None:
@@ -63,21 +79,23 @@ class SerialThread:
 
     def _serve(self) -> None:
         while call := self._calls.get():
-            future, function, arguments = call
             outcome: tuple[Callable[[Any], None], object]
             try:
-                outcome = future.set_result, function(*arguments)
+                outcome = call.future.set_result, call.function(*call.arguments)
             except Exception as error:
-                outcome = future.set_exception, error
+                outcome = call.future.set_exception, error
             try:
-                future.get_loop().call_soon_threadsafe(_resolve, future, *outcome)
+                call.future.get_loop().call_soon_threadsafe(_resolve, call, *outcome)
             except RuntimeError:  # The loop has been closed.
                 continue
 
 
-def _resolve(future: asyncio.Future[Any], setter: Callable[[Any], None], outcome: object) -> None:
-    if not future.cancelled():
-        setter(outcome)
+def _resolve(call: _Call, setter: Callable[[Any], None], outcome: object) -> None:
+    if call.future.cancelled():
+        return
+    setter(outcome)
+    if call.on_done:
+        call.on_done(call.future)
 
 
 @dataclass(frozen=True, slots=True)

@@ -96,8 +96,8 @@ class Call:
     def finish(self, error: CoordinatorError | None = None) -> None:
         """End the call. The other end gets the error, if any, after the messages of queue 0."""
         if not self.is_ended:
+            self.on_ended(error)  # First, because the other end of a `DirectLink` reacts at once.
             self.link.enqueue(END, self.number, encode_error(error).SerializeToString() if error else b"", 0)
-            self.on_ended(error)
 
     def cancel(self, error: CoordinatorError | None = None) -> None:
         """End the call, and drop what it has not sent."""
@@ -257,23 +257,28 @@ class Link(FrameProtocol):
                 if kind == PIECE:
                     continue
                 kind, data, self._pieces = MESSAGE, bytes(self._pieces), bytearray()
-            if kind == OPEN:
-                self.on_open(number, data)
-            elif kind == PING:
-                self.on_ping(number)
-            elif (call := self.calls.get(number)) is None:
-                continue
-            elif kind == MESSAGE:
-                call.on_data(data)
-            elif kind == CREDIT:
-                call.on_credit(int.from_bytes(data[:4]))
-            elif kind == END:
-                self.drop(number)
-                try:
-                    error = error_of_detail(ErrorDetail.FromString(data)) if data else None
-                except DecodeError:
-                    raise ValueError("an error is malformed") from None
-                call.on_ended(error)
+            self._receive(kind, number, data)
+
+    def _receive(self, kind: int, number: int, data: bytes) -> None:
+        """Handle a whole message. Raises ValueError if it is invalid."""
+        call = self.calls.get(number)
+        if kind == OPEN:
+            self.on_open(number, data)
+        elif kind == PING:
+            self.on_ping(number)
+        elif call is None:
+            return
+        elif kind == MESSAGE:
+            call.on_data(data)
+        elif kind == CREDIT:
+            call.on_credit(int.from_bytes(data[:4]))
+        elif kind == END:
+            self.drop(number)
+            try:
+                error = error_of_detail(ErrorDetail.FromString(data)) if data else None
+            except DecodeError:
+                raise ValueError("an error is malformed") from None
+            call.on_ended(error)
 
     def write(self, data: bytes) -> None:
         self._has_written = True
@@ -333,3 +338,31 @@ class Link(FrameProtocol):
                     self.queues[key] = queue
             self.flush()
         self._drain_soon()
+
+
+class DirectLink(Link):
+    """One end of a worker's link to itself. A message arrives before `send` returns, without a pass through the loop.
+
+    So the receiver runs on the sender's stack. Do not send in the middle of a change to state that it may use.
+    """
+
+    other_end: DirectLink
+
+    def send(self, message: tuple[int, int, bytes], size_bytes: int) -> None:
+        if self.is_closed:
+            return
+        try:
+            self.other_end._receive(*message)
+        except ValueError as error:
+            self.abort(error)
+
+    def enqueue(self, kind: int, number: int, data: bytes, queue_number: int) -> None:
+        self.send((kind, number, data), len(data))
+
+    def connection_lost(self, error: Exception | None) -> None:
+        # Both ends fall silent before any call learns of it.
+        was_open = not self.other_end.is_closed
+        self.is_closed = self.other_end.is_closed = True
+        super().connection_lost(error)
+        if was_open:
+            self.other_end.connection_lost(error)

@@ -17,6 +17,8 @@ class FrameProtocol(asyncio.Protocol):
         self.loop = asyncio.get_running_loop()
         self.transport: asyncio.Transport | None = None
         self.is_closed = False
+        self.batch_bytes = frame_bytes_max // 16
+        """A frame of this size is written at once, instead of in the next iteration."""
         self._frame_bytes_max = frame_bytes_max
         self._unsent: list[object] = []
         self._unsent_bytes = 0
@@ -62,12 +64,12 @@ class FrameProtocol(asyncio.Protocol):
 
     def send(self, message: Any, size_bytes: int) -> None:
         """Add a message to the next frame. It may have up to half the size of a frame."""
-        if not self._unsent:
-            self.loop.call_soon(self.flush)
         self._unsent.append(message)
         self._unsent_bytes += size_bytes
-        if self._unsent_bytes >= self._frame_bytes_max // 16:
+        if self._unsent_bytes >= self.batch_bytes:
             self.flush()
+        elif len(self._unsent) == 1:
+            self.loop.call_soon(self.flush)
 
     def flush(self) -> None:
         """Write the next frame now."""

@@ -10,10 +10,13 @@ import asyncio
 import socket
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextvars import Context
+from functools import partial
 from typing import Any, NamedTuple, cast
 
 import grpc
 import msgspec
+from google.protobuf.message import Message
 from grpc import aio
 
 from coordinator.api.v1 import link_pb2, link_pb2_grpc
@@ -28,7 +31,7 @@ from coordinator.common.tls.certificates import WORKER_ROLES
 from coordinator.common.tls.credentials import Credentials
 from coordinator.common.tls.policy import Peer, parse_peer
 from coordinator.common.tls.tls import reason_of
-from worker_agent.common.link.calls import OVERHEAD_BYTES, PING, Call, Link
+from worker_agent.common.link.calls import OVERHEAD_BYTES, PING, Call, DirectLink, Link
 
 BACKLOG = 1_024
 ACCEPTS_PER_S = 400
@@ -43,6 +46,7 @@ HELD_BYTES_MAX = 128 << 20
 OPENING_BYTES_MAX = 4_096
 
 Metadata = Sequence[tuple[str, str]]
+_Behaviour = Callable[[Any, Any], Awaitable[Message | None]]
 _decode_opening = msgspec.msgpack.Decoder(tuple[str, float | None, list[tuple[str, str]]]).decode
 
 
@@ -93,7 +97,12 @@ class ServerLink(Link):
                 audit.refused(peer.name, "Link", "only workers may use the peer port", self.name)
                 self.abort()
                 return
-        (links := self._server.links[self._holder])[self] = None
+        self.register()
+
+    def register(self) -> None:
+        """Add this link to the server's, and close the peer's oldest if it has too many."""
+        links = self._server.links[self._holder]
+        links[self] = None
         if self._holder and len(links) > PEER_LINKS_MAX:
             next(iter(links)).abort()
 
@@ -129,19 +138,38 @@ class ServerLink(Link):
             call.finish(Overloaded("the worker is stopping, or has too many calls from this one; try again"))
         else:
             call.metadata, call.deadline_s = metadata, timeout_s and self.loop.time() + timeout_s
-            task = self.loop.create_task(_serve(method, handler, call))
+            if handler.request_streaming:
+                self._start(method, handler.stream_stream, call, call)
+            else:
+                call.on_message = partial(self._on_request, method, handler, call)
+
+    def _on_request(self, method: str, handler: Any, call: ServerCall, request: Message) -> None:
+        call.on_message = None
+        self._start(method, handler.unary_unary, call, request)
+
+    def _start(self, method: str, behaviour: _Behaviour, call: ServerCall, request: object) -> None:
+        # Over a `DirectLink`, the current context is the caller's.
+        task = self.loop.create_task(_serve(method, behaviour, call, request), context=Context(), eager_start=True)
+        if task.done():
+            return
+        self._server.calls.add(task)
+        task.add_done_callback(self._server.calls.discard)
+        if call.is_ended:
+            task.cancel()
+        else:
             call.on_end = task.cancel
-            self._server.calls.add(task)
-            task.add_done_callback(self._server.calls.discard)
 
 
-async def _serve(method: str, handler: Any, call: ServerCall) -> None:
+class _OwnServerLink(DirectLink, ServerLink):
+    """The accepting end of a worker's link to itself."""
+
+
+async def _serve(method: str, behaviour: _Behaviour, call: ServerCall, request: object) -> None:
     failure: CoordinatorError | None = None
     try:
-        if handler.request_streaming:
-            await handler.stream_stream(call, call)
-        else:
-            call.send(await handler.unary_unary(await call, call))
+        response = await behaviour(request, call)
+        if response is not None:  # A stream writes its own.
+            call.send(response)
     except CoordinatorError as error:
         failure = error
     except Exception as error:
@@ -220,10 +248,19 @@ class LinkServer(link_pb2_grpc.LinkServiceServicer):
     async def Relay(self, request_iterator: Any, context: Any) -> None:  # type: ignore[override]
         await self._relay(request_iterator, context)
 
-    def accept_own(self) -> ServerLink:
-        """Return the end of a link from this process."""
-        credentials = self.credentials
-        return ServerLink(self, "local", lambda: credentials.loaded.pem[2] if credentials else b"")
+    def accept_own(self, dialling_end: DirectLink) -> None:
+        """Serve a link from this process."""
+        link = _OwnServerLink(self, "local", self._own_certificate)
+        link.other_end = dialling_end
+        dialling_end.other_end = link
+        link.register()
+
+    def accept_child(self) -> ServerLink:
+        """Return the end of a link from a child process, which acts with this worker's certificate."""
+        return ServerLink(self, "local", self._own_certificate)
+
+    def _own_certificate(self) -> bytes:
+        return self.credentials.loaded.pem[2] if self.credentials else b""
 
     def _accept(self, connection: socket.socket, address: str) -> None:
         if len(self._handshakes) >= HANDSHAKES_MAX:

@@ -100,8 +100,6 @@ class RuntimeChannel(FrameProtocol):
         self._numbers = itertools.count()
         self._replies: dict[int, tuple[type, asyncio.Future[Any]]] = {}
         self._serving: dict[int, asyncio.Future[Any]] = {}
-        self._unstarted = 0
-        """The number of serving tasks that have not started yet. `serve_at_once` must not overtake them."""
         self._owner: asyncio.Task[Any] | None = None
         self.on_closed: Callable[[], None] = lambda: None
 
@@ -159,7 +157,7 @@ class RuntimeChannel(FrameProtocol):
             elif kind == INTERRUPT:
                 work = self._serving.get(number)
                 if work:
-                    self.loop.call_soon(work.cancel)  # Its task may not have started yet.
+                    work.cancel()
             elif number in self._replies:
                 request_type, reply = self._replies[number]
                 if reply.cancelled():
@@ -178,15 +176,17 @@ class RuntimeChannel(FrameProtocol):
                 request = self._decode_request(body, is_json)
             except (ValueError, msgspec.DecodeError) as error:
                 raise errors.InvalidRequest(f"invalid argument in a ctx call: {error}") from None
-            work = None if self._unstarted else self._serve_at_once(key, request)
+            work = self._serve_at_once(key, request)
         except Exception as error:
             if not wants_reply:
                 raise ValueError(error) from None
             self._raise(number, error)
             return
         if work is None:
-            self._unstarted += 1
-            self._serving[number] = self.loop.create_task(self._answer(number, key, request, wants_reply))
+            # It starts at once, so that `serve_at_once` cannot overtake it.
+            task = self.loop.create_task(self._answer(number, key, request, wants_reply), eager_start=True)
+            if not task.done():
+                self._serving[number] = task
         elif wants_reply and work.done():
             self._reply(number, work)
         elif wants_reply:
@@ -194,7 +194,6 @@ class RuntimeChannel(FrameProtocol):
             work.add_done_callback(partial(self._reply, number))
 
     async def _answer(self, number: int, key: int, request: Any, wants_reply: bool) -> None:
-        self._unstarted -= 1
         try:
             result = await self._serve(key, request)
             if wants_reply:
@@ -202,7 +201,7 @@ class RuntimeChannel(FrameProtocol):
         except BaseException as error:  # A GeneratorExit from an awaited future skips the inner coroutines.
             self._raise(number, error)
         finally:
-            del self._serving[number]
+            self._serving.pop(number, None)
 
     def _reply(self, number: int, work: asyncio.Future[Any]) -> None:
         self._serving.pop(number, None)

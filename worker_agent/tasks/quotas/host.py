@@ -141,7 +141,7 @@ class LedgerHost:
         call = _Call(requests, asyncio.get_running_loop().create_future())
         self._calls.append(call)
         if self._ticks is None or self._ticks.done():
-            self._ticks = asyncio.create_task(self._run_ticks())
+            self._ticks = asyncio.create_task(self._run_ticks(), eager_start=True)
         outcome = await call.reply
         if isinstance(outcome, CoordinatorError):
             raise copy(outcome)  # All calls of the tick share it.

@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
+import sys
+import time
 from contextlib import closing
 from dataclasses import replace
 from http.client import HTTPConnection
@@ -13,7 +17,11 @@ import pytest
 from coordinator.common.config.settings import ClusterConfig
 from tests.support.app_cluster import app_cluster
 from tests.support.calls import read_counts
+from tests.support.passes import read_passes
 from tests.support.waiting import WAIT_S, wait_until
+from tools.benchmarks.overload.benchmark import MODEL
+from tools.benchmarks.overload.turn import MARK, Turn, User
+from tools.dev.models import api_server
 
 APP = "tests.support.apps.counted:app"
 CALLS_REACHED = {"counted_turn": 4_950, "counted_nothing": 2_260}
@@ -23,6 +31,13 @@ import sys
 if any(each.endswith(("worker-agent", "gateway.process")) for each in sys.orig_argv):
     from tests.support.calls import count_in
     count_in({directory!r})
+"""
+PASSES_MAX = 30
+COUNT_PASSES = """
+import sys
+if any(each.endswith("worker-agent") for each in sys.orig_argv):
+    from tests.support.passes import count_on_signal
+    count_on_signal({path!r})
 """
 
 
@@ -63,3 +78,35 @@ def test_a_task_makes_no_more_python_calls(tmp_path: Path) -> None:
                     in_workers.append(read_counts(tmp_path) - before)
                 counts[name] = min(in_workers) + min(filter(None, in_handlers))
     assert all(0.7 < counts[name] / reached <= 1.1 for name, reached in CALLS_REACHED.items()), counts
+
+
+@pytest.mark.full
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a signal, and a worker without a gateway's work")
+def test_a_first_token_makes_no_more_passes_through_the_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whatever else a worker does delays a P0 turn once for each pass. The minimum leaves out a late handler."""
+    counter = tmp_path / "passes"
+    (tmp_path / "sitecustomize.py").write_text(COUNT_PASSES.format(path=str(counter)))
+    message = Turn(User("ann", ""), time.monotonic(), tokens=1).message
+    body = json.dumps({"model": "urgent", "stream": True, "messages": [{"role": "user", "content": message}]})
+    with api_server(MODEL) as model_url:
+        monkeypatch.setenv("OPENAI_BASE_URL", model_url)
+        monkeypatch.setenv("OPENAI_API_KEY", "unused")
+        with app_cluster(tmp_path, "tools.benchmarks.overload.app:app", workers=1) as cluster:
+            client = cluster.client()
+            address = wait_until(lambda: client.tasks.catalog().instances["w1"].critical_address, "it has an entrance")
+            headers = {"Authorization": f"Bearer {client.tokens.create('counter', user='ann')}"}
+
+            def count_passes(thread: int) -> int:
+                before = read_passes(counter)
+                http.request("POST", "/v1/chat/completions", body, headers | {"X-Thread-Id": f"t{thread}"})
+                response = http.getresponse()
+                next(line for line in response if MARK.encode() in line)
+                passes = read_passes(counter) - before
+                response.read()
+                return passes
+
+            with closing(HTTPConnection(address, timeout=WAIT_S)) as http:
+                count_passes(0)
+                os.kill(cluster.process("w1").process_id, signal.SIGUSR2)
+                counts = [count_passes(thread) for thread in range(1, 5)]
+    assert PASSES_MAX / 2 < min(counts) <= PASSES_MAX, counts

@@ -85,8 +85,10 @@ async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Pair]:
 
 
 only_remote = partial(pytest.mark.parametrize, "pair", ["remote"], indirect=True)()
+only_own = partial(pytest.mark.parametrize, "pair", ["own"], indirect=True)()
 
 
+@only_remote
 async def test_concurrent_calls_of_any_size(pair: Pair) -> None:
     """The small ones do not wait for the large ones, and a large one that is cancelled damages no other."""
     await pair.get("connect")
@@ -99,6 +101,26 @@ async def test_concurrent_calls_of_any_size(pair: Pair) -> None:
     assert [each.task.id for each in await asyncio.gather(*replies)] == ids
     with pytest.raises(InvalidRequest, match="send less"):
         await pair.get("a" * MESSAGE_BYTES_MAX)
+
+
+@only_own
+@pytest.mark.parametrize("size_bytes", [1, MESSAGE_BYTES_MAX - 100])
+async def test_a_worker_answers_itself_without_a_pass_through_the_loop(pair: Pair, size_bytes: int) -> None:
+    call = pair.get("a" * size_bytes)
+    assert call.is_ended
+    assert len((await call).task.id) == size_bytes
+
+
+@only_own
+async def test_ending_a_workers_own_link_ends_both_sides_of_its_calls(pair: Pair) -> None:
+    """The next call gets a new link."""
+    call = pair.get("hang")
+    call.link.abort()
+    with pytest.raises(OutcomeUnknown, match="ended before the answer"):
+        await call
+    await pair.service.cancelled.wait()
+    assert not pair.server.links
+    assert (await pair.get("again")).task.id == "again"
 
 
 async def test_errors_keep_their_type_and_a_bug_its_secret(pair: Pair) -> None:
