@@ -16,6 +16,14 @@ def ignore_error(name: str, error: BaseException) -> None:
     """Do nothing. Pass this as `on_error` if a failure is reported elsewhere or does not matter."""
 
 
+def start_eagerly[T](work: Coroutine[Any, Any, T], *, context: Context | None = None) -> asyncio.Task[T]:
+    """Run a coroutine until it first waits, and return its task, which may be done. That saves a pass through the loop.
+
+    This avoids `create_task`, because a user's task factory or older uvloop may not accept `eager_start`.
+    """
+    return asyncio.Task(work, loop=asyncio.get_running_loop(), context=context, eager_start=True)
+
+
 class BackgroundTasks:
     """The unfinished tasks of one owner. They are iterated and cancelled in start order, so simulations repeat.
 

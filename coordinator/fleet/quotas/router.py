@@ -19,6 +19,7 @@ from coordinator.common.rpc.errors import client_closed, error_of_detail
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLink
+from coordinator.common.runtime.background import start_eagerly
 from coordinator.fleet.quotas.model import DEFAULT_TTL_S, LEDGER_KEY, OPERATIONS_MAX, TTL_S_MAX
 from coordinator.fleet.quotas.policy import Amounts
 
@@ -103,7 +104,8 @@ class LedgerRouter:
         self._queue.append(queued)
         if self._sender is None or self._sender.done():
             # What nobody waits for may be queued in the middle of other work, and is sent together afterwards.
-            self._sender = asyncio.create_task(self._send_all(), eager_start=queued.reply is not None)
+            start = asyncio.create_task if queued.reply is None else start_eagerly
+            self._sender = start(self._send_all())
 
     async def _send_all(self) -> None:
         while self._queue:

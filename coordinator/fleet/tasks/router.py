@@ -38,7 +38,7 @@ from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.shard_map import ShardTable, Target
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLink
-from coordinator.common.runtime.background import BackgroundTasks
+from coordinator.common.runtime.background import BackgroundTasks, start_eagerly
 from coordinator.common.tls import attribution
 from coordinator.features.blobs.reference import split_reference
 from coordinator.features.blobs.remote import RemoteBlobs
@@ -338,7 +338,8 @@ class TaskRouter:
             return
         self._submissions[queue_key] = [item]
         # A turn has its queue to itself, so it need not wait for a batch to form.
-        sending = asyncio.create_task(self._send_submissions(queue_key), eager_start=item.submission.is_interactive)
+        start = start_eagerly if item.submission.is_interactive else asyncio.create_task
+        sending = start(self._send_submissions(queue_key))
         if not sending.done():
             self._queue_tasks[queue_key] = sending
             self._background.add(sending)

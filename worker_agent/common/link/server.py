@@ -22,7 +22,7 @@ from grpc import aio
 from coordinator.api.v1 import link_pb2, link_pb2_grpc
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, Overloaded
-from coordinator.common.runtime.background import BackgroundTasks
+from coordinator.common.runtime.background import BackgroundTasks, start_eagerly
 from coordinator.common.runtime.endpoints import WorkerPort
 from coordinator.common.runtime.grpc.errors import log_internal_error
 from coordinator.common.runtime.sockets import accept_forever, disconnect, listen
@@ -149,7 +149,7 @@ class ServerLink(Link):
 
     def _start(self, method: str, behaviour: _Behaviour, call: ServerCall, request: object) -> None:
         # Over a `DirectLink`, the current context is the caller's.
-        task = self.loop.create_task(_serve(method, behaviour, call, request), context=Context(), eager_start=True)
+        task = start_eagerly(_serve(method, behaviour, call, request), context=Context())
         if task.done():
             return
         self._server.calls.add(task)

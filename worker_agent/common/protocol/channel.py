@@ -22,6 +22,7 @@ from typing import Any, get_args
 import msgspec
 
 from coordinator.common.model import errors
+from coordinator.common.runtime.background import start_eagerly
 from coordinator.fleet.tasks.model import ERROR_CHARS_MAX
 from worker_agent.common.link.frames import FrameProtocol
 from worker_agent.common.protocol.requests import Request, Response
@@ -86,7 +87,7 @@ class RuntimeChannel(FrameProtocol):
         self,
         requests: object,
         serve: Callable[[int, Any], Coroutine[Any, Any, Response]],
-        serve_at_once: Callable[[int, Any], asyncio.Future[Any] | None] = lambda key, request: None,
+        serve_at_once: Callable[[int, Any], asyncio.Future[Any] | None] | None = None,
         *,
         is_strict: bool = False,
     ) -> None:
@@ -95,6 +96,8 @@ class RuntimeChannel(FrameProtocol):
         self._decode_request = _decoder(requests)
         self._serve = serve
         self._serve_at_once = serve_at_once
+        # `serve_at_once` must not overtake a task. In a handler process, the app's task factory must see each one.
+        self._start = start_eagerly if serve_at_once else self.loop.create_task
         self._is_strict = is_strict
         self._done = resolved(None)
         self._numbers = itertools.count()
@@ -157,7 +160,7 @@ class RuntimeChannel(FrameProtocol):
             elif kind == INTERRUPT:
                 work = self._serving.get(number)
                 if work:
-                    work.cancel()
+                    self.loop.call_soon(work.cancel)  # Its task may not have started yet.
             elif number in self._replies:
                 request_type, reply = self._replies[number]
                 if reply.cancelled():
@@ -176,15 +179,14 @@ class RuntimeChannel(FrameProtocol):
                 request = self._decode_request(body, is_json)
             except (ValueError, msgspec.DecodeError) as error:
                 raise errors.InvalidRequest(f"invalid argument in a ctx call: {error}") from None
-            work = self._serve_at_once(key, request)
+            work = self._serve_at_once(key, request) if self._serve_at_once else None
         except Exception as error:
             if not wants_reply:
                 raise ValueError(error) from None
             self._raise(number, error)
             return
         if work is None:
-            # It starts at once, so that `serve_at_once` cannot overtake it.
-            task = self.loop.create_task(self._answer(number, key, request, wants_reply), eager_start=True)
+            task = self._start(self._answer(number, key, request, wants_reply))
             if not task.done():
                 self._serving[number] = task
         elif wants_reply and work.done():

@@ -25,6 +25,7 @@ from coordinator.api.v1.quota_pb2 import (
 from coordinator.common.metrics.samples import Sample
 from coordinator.common.model import Clock, key_hash
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, Overloaded
+from coordinator.common.runtime.background import start_eagerly
 from coordinator.common.runtime.grpc.errors import log_internal_error
 from coordinator.fleet.quotas.model import LEDGER_KEY, OPERATIONS_MAX
 from coordinator.fleet.quotas.policy_cache import PolicyCache
@@ -141,7 +142,7 @@ class LedgerHost:
         call = _Call(requests, asyncio.get_running_loop().create_future())
         self._calls.append(call)
         if self._ticks is None or self._ticks.done():
-            self._ticks = asyncio.create_task(self._run_ticks(), eager_start=True)
+            self._ticks = start_eagerly(self._run_ticks())
         outcome = await call.reply
         if isinstance(outcome, CoordinatorError):
             raise copy(outcome)  # All calls of the tick share it.

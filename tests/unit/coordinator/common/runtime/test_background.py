@@ -2,7 +2,7 @@
 
 import asyncio
 
-from coordinator.common.runtime.background import BackgroundTasks
+from coordinator.common.runtime.background import BackgroundTasks, start_eagerly
 
 
 async def test_close_cancels_in_start_order_and_waits() -> None:
@@ -36,3 +36,17 @@ async def test_a_failure_is_reported_and_spares_the_other_tasks() -> None:
     other = tasks.spawn(asyncio.sleep(0, "done"))
     await tasks.wait()
     assert (failed, other.result(), list(tasks)) == ([("failing", error)], "done", [])
+
+
+async def test_an_eager_start_does_not_depend_on_the_task_factory() -> None:
+    """The client runs on its user's loop, whose factory may take no options."""
+
+    async def answer() -> int:
+        return 42
+
+    loop = asyncio.get_running_loop()
+    loop.set_task_factory(lambda loop, coroutine: asyncio.Task(coroutine, loop=loop))
+    try:
+        assert start_eagerly(answer()).result() == 42
+    finally:
+        loop.set_task_factory(None)
