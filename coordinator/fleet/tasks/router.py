@@ -337,7 +337,7 @@ class TaskRouter:
             self._submissions[queue_key].append(item)
             return
         self._submissions[queue_key] = [item]
-        # A turn has its queue to itself, so it need not wait for a batch to form.
+        # A turn's queue serves only its thread, so a batch would rarely form.
         start = start_eagerly if item.submission.is_interactive else asyncio.create_task
         sending = start(self._send_submissions(queue_key))
         if not sending.done():

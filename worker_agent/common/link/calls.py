@@ -8,6 +8,8 @@ A message on the wire is [kind, call number, bytes]. Only the worker that has di
   lease or an ack waits for one piece at most. Messages of one call stay in order if they have the same *queue number*.
 - Liveness. Each end sends something every period, and drops a link that has been silent for several.
   The accepting end answers a ping at once, so that the dialling end finds out sooner (client.py).
+
+A worker's link to itself (`DirectLink`) has only the flow control.
 """
 
 from __future__ import annotations
@@ -360,7 +362,7 @@ class DirectLink(Link):
         self.send((kind, number, data), len(data))
 
     def connection_lost(self, error: Exception | None) -> None:
-        # Both ends fall silent before any call learns of it.
+        # Close both ends first, so that the callbacks of ended calls send nothing.
         was_open = not self.other_end.is_closed
         self.is_closed = self.other_end.is_closed = True
         super().connection_lost(error)

@@ -18,7 +18,7 @@ class FrameProtocol(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
         self.is_closed = False
         self.batch_bytes = frame_bytes_max // 16
-        """A frame of this size is written at once, instead of in the next iteration."""
+        """A frame of this size is written at once, instead of in the next iteration. 0 turns batching off."""
         self._frame_bytes_max = frame_bytes_max
         self._unsent: list[object] = []
         self._unsent_bytes = 0

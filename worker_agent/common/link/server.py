@@ -63,6 +63,7 @@ class ServerCall(Call):
     deadline_s: float | None = None
 
     def on_ended(self, error: CoordinatorError | None) -> None:
+        self.on_message = None  # It refers to this call.
         super().on_ended(None)  # Its handler is cancelled instead.
 
     def time_remaining(self) -> float | None:
@@ -154,7 +155,7 @@ class ServerLink(Link):
             return
         self._server.calls.add(task)
         task.add_done_callback(self._server.calls.discard)
-        if call.is_ended:
+        if call.is_ended:  # It may have ended while its task began.
             task.cancel()
         else:
             call.on_end = task.cancel
@@ -180,6 +181,7 @@ async def _serve(method: str, behaviour: _Behaviour, call: ServerCall, request: 
     finally:
         call.on_end = None
         call.finish(failure)
+        del failure  # Its traceback has this frame.
 
 
 class LinkServer(link_pb2_grpc.LinkServiceServicer):
@@ -233,7 +235,8 @@ class LinkServer(link_pb2_grpc.LinkServiceServicer):
         for each in self._sockets:
             each.close()
         if self.calls:
-            for call in (await asyncio.wait(self.calls, timeout=grace_s))[1]:
+            await asyncio.wait(self.calls, timeout=grace_s)
+            for call in self.calls:  # Also those whose requests have arrived meanwhile.
                 call.cancel()
             await asyncio.gather(*self.calls, return_exceptions=True)
         for link in [link for links in self.links.values() for link in links]:

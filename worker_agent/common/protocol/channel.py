@@ -80,6 +80,7 @@ class RuntimeChannel(FrameProtocol):
         requests: The union of the requests that this end serves.
         serve: Runs in an asyncio task of its own. It gets a call's key and its request.
         serve_at_once: Tried first. It returns a future for the result, or None to leave the call to `serve`.
+            With it, the tasks of `serve` start eagerly, so that it cannot overtake them.
         is_strict: Whether to refuse requests with lone surrogates or huge integers, which only JSON can carry.
     """
 
@@ -96,7 +97,7 @@ class RuntimeChannel(FrameProtocol):
         self._decode_request = _decoder(requests)
         self._serve = serve
         self._serve_at_once = serve_at_once
-        # `serve_at_once` must not overtake a task. In a handler process, the app's task factory must see each one.
+        # An eager start bypasses the task factory, which an app in a handler process may have set.
         self._start = start_eagerly if serve_at_once else self.loop.create_task
         self._is_strict = is_strict
         self._done = resolved(None)

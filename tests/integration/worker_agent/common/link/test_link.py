@@ -168,6 +168,19 @@ async def test_a_slow_reader_holds_up_only_its_own_writer(pair: Pair) -> None:
         assert await anext(stream) == MEBIBYTE
 
 
+async def test_a_request_that_arrives_during_a_stop_does_not_prolong_it(pair: Pair) -> None:
+    running = pair.get("hang")
+    late = pair.links.call(pair.address, GET, GetTaskResponse.FromString)
+    await pair.get("after both have opened")
+    stopping = asyncio.create_task(pair.server.stop(0.1))
+    await asyncio.sleep(0)
+    late.send(GetTaskRequest(id="hang"))
+    await asyncio.wait_for(stopping, WAIT_S)
+    for call in (running, late):
+        with pytest.raises(OutcomeUnknown):
+            await call
+
+
 @only_remote
 async def test_an_error_is_definite_only_if_nothing_was_sent(pair: Pair) -> None:
     call = pair.get("hang")

@@ -33,6 +33,7 @@ async def supervisor(monkeypatch: pytest.MonkeyPatch, hooks: AsyncMock) -> Async
             confine=Mock(),
             lower_priority=Mock(),
             restore_priority=Mock(),
+            stop_batching=Mock(),
             start=hooks,
             usage=usage,
         )
