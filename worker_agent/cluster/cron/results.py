@@ -145,7 +145,12 @@ class ResultReporter:
         self._retrying = None
 
     async def _write_buffered(self) -> None:
-        """Write all buffered results. Even an empty batch tests the disk, because the launch log rewrites its file."""
+        """Write all buffered results, including those that arrive meanwhile."""
+        await self._write_batch()  # Even an empty batch tests the disk, because the launch log rewrites its file.
+        while self._buffered:
+            await self._write_batch()
+
+    async def _write_batch(self) -> None:
         buffered = dict(self._buffered)
         await self._commits.commit(*(change for _, changes in buffered.values() for change in changes))
         for token in buffered:

@@ -148,6 +148,37 @@ async def test_hung_disk_declines_launches_and_loses_no_result(
     assert not witness.exists()
 
 
+async def test_result_that_arrives_while_the_disk_recovers_is_written(tmp_path: Path, disk: Disk) -> None:
+    """The write that finds room again began before the run ended, so the result needs another."""
+    desk = Desk(tmp_path / "data")
+    await desk.launcher.start()
+    gate = tmp_path / "gate"
+    order = script(f"import os,time\nwhile not os.path.exists({str(gate)!r}): time.sleep(0.01)", at=1)
+    await desk.launcher.launch(order)
+    await desk.running(order)
+    disk.is_full = True
+    declined = script("pass", at=2)
+    await desk.launcher.launch(declined)
+    await desk.launcher.on_ack(ack_of(await desk.final(declined)))
+
+    disk.may_go_on.clear()
+    disk.is_syncing.clear()
+    disk.is_full = False
+    assert await asyncio.to_thread(disk.is_syncing.wait, WAIT_S)
+    await asyncio.sleep(2 * launch_ends.RETRY_S)  # The sync may be the ack's, with the retry still to come.
+    gate.touch()
+    result = await desk.final(order)
+    disk.may_go_on.set()
+    await until_room(desk)
+    await desk.launcher.stop()
+
+    again = Desk(tmp_path / "data")
+    await again.launcher.start()
+    pending = again.launcher.pending_reports()
+    await again.launcher.stop()
+    assert pending == [result]
+
+
 async def test_result_is_reported_even_if_it_cannot_be_persisted(tmp_path: Path, disk: Disk) -> None:
     """A run that ends on a full disk has its result; it is named until its ack, and written when there is room."""
     desk = Desk(tmp_path / "data")
