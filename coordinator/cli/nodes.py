@@ -78,6 +78,16 @@ def nodes_table(views: Iterable[records.NodeView]) -> str:
     return table(COLUMNS, rows)
 
 
+def present_nodes_text(views: Sequence[records.NodeView]) -> str:
+    """Format the workers that have not left as a table, followed by a count of the others."""
+    present = [view for view in views if view.node.state != "left"]
+    left = len(views) - len(present)
+    if not left:
+        return nodes_table(present)
+    summary = "1 worker has left; --all lists it" if left == 1 else f"{left} workers have left; --all lists them"
+    return join_lines(nodes_table(present), summary)
+
+
 def node_text(view: records.NodeView) -> str:
     """Format the details of a worker."""
     node, metrics, now_ms = view.node, view.metrics, now_unix_ms()
@@ -140,9 +150,12 @@ def nodes() -> None:
 
 
 @nodes.command("list")
+@click.option("--all", "shows_all", is_flag=True, help="Also list the workers that have left.")
 @pass_session
-def list_nodes(session: Session) -> None:
+def list_nodes(session: Session, shows_all: bool) -> None:
     """List the workers with their state and load.
+
+    The table only counts the workers that have left. JSON and YAML always include them.
 
     KEYS is the share of the key space for which the worker is primary. SEEN is the age of its last heartbeat. For a
     draining worker, STATE includes the number of unfinished tasks and cron runs. UTILIZATION is the highest of the
@@ -154,7 +167,8 @@ def list_nodes(session: Session) -> None:
       clusterctl nodes list -o json | jq -r '.nodes[] | select(.node.state == "active") | .node.id'
     """
     response = session.client(ClusterClient).nodes.list()
-    session.show(response, lambda: nodes_table(response.nodes))
+    format_nodes = nodes_table if shows_all else present_nodes_text
+    session.show(response, lambda: format_nodes(response.nodes))
 
 
 @nodes.command("show")
