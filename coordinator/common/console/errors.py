@@ -5,6 +5,7 @@ from contextlib import contextmanager
 
 import click
 
+from coordinator.common.console.full_disk import full_disk_problem
 from coordinator.common.console.output import echo, join_lines, safe
 from coordinator.common.console.session import Session, Target
 from coordinator.common.model.error_help import help_note
@@ -34,7 +35,7 @@ def explain(error: CoordinatorError, session: Session) -> tuple[str, int]:
         case WorkerUnreachable():
             return str(error), EXIT_FAILED
         case Unreachable() if session.target:
-            return _explain_unreachable(session.target)
+            return _explain_unreachable(session, session.target)
         case Unreachable():  # The command has made a connection of its own, as a join does.
             return str(error), EXIT_UNREACHABLE
         case NoLeader() | NotLeader():
@@ -45,13 +46,22 @@ def explain(error: CoordinatorError, session: Session) -> tuple[str, int]:
             return str(error), EXIT_FAILED
 
 
-def _explain_unreachable(target: Target) -> tuple[str, int]:
+def _explain_unreachable(session: Session, target: Target) -> tuple[str, int]:
     tried = f"{', '.join(target.addresses)} (from {target.source})"
     for address in target.addresses:
         problem = tls_problem(address, target.credentials)
         if problem:
             return f"cannot connect securely to {tried}: {problem}", EXIT_FAILED
-    return f"cannot reach the cluster at {tried}; {target.advice}", EXIT_UNREACHABLE
+    advice = _full_disk_problem(session) if target.is_from_config else ""
+    return f"cannot reach the cluster at {tried}; {advice or target.advice}", EXIT_UNREACHABLE
+
+
+def _full_disk_problem(session: Session) -> str:
+    try:
+        config = session.load_config()
+    except ConfigError:  # The file has changed since the command read it.
+        return ""
+    return full_disk_problem(config) if config else ""
 
 
 @contextmanager

@@ -28,6 +28,8 @@ class Target:
     """Where the addresses are from, for error messages."""
     advice: str
     """What to do if none of them answers."""
+    is_from_config: bool = False
+    """Whether the session's configuration, if it has one, describes these masters."""
 
 
 @dataclass(slots=True)
@@ -53,8 +55,11 @@ class Session(ClusterLocator):
 
     def _locate(self) -> Target:
         addresses, source = self.masters()
-        advice = "start the masters, or specify them with --address HOST:PORT or --config FILE"
-        return Target(addresses, self.credentials(), source=source, advice=advice)
+        advice = (
+            "start the masters (if one has exited, its log says why), "
+            "or specify them with --address HOST:PORT or --config FILE"
+        )
+        return Target(addresses, self.credentials(), source=source, advice=advice, is_from_config=not self.addresses)
 
     def _open(self, target: Target) -> Connection:
         self.target = target
