@@ -1163,7 +1163,8 @@ class Master(Record, proto="cluster.Master"):
     peer_address: str = ""
     """host:port of its peer port."""
     role: str = ""
-    """"leader", "follower", "candidate", "learner" (non-voting), or "unreachable" from the responding master."""
+    """"leader", "follower", "candidate", "standby" (see is_standby), "learner" (its disk is new and may not vote
+    yet), or "unreachable" from the responding master."""
     leader_id: str = ""
     """Id of its current leader; empty if it has none."""
     term: int = 0
@@ -1208,7 +1209,7 @@ class Master(Record, proto="cluster.Master"):
     stopped_unix_ms: int = 0
     """When an unreachable master announced a clean stop; 0 if it did not."""
     is_standby: bool = False
-    """True for a learner that needs no operator: it is catching up after joining, or waits for a third master."""
+    """True for a member without a vote: it is catching up after joining, or waits for a third master."""
     sync_ms: float = 0.0
     """The median time of the latest syncs of its log; 0 if there were too few in the last minute."""
 

@@ -77,6 +77,26 @@ def warning_of_ended_backups(session: Session, master_ids: Collection[str]) -> I
         echo(f"warning: {problem}; copy that table into another master's cluster.toml, and restart it", err=True)
 
 
+def standby_note(client: ClusterClient) -> list[str]:
+    """Return a paragraph if a removal has left one voter beside standbys, otherwise nothing."""
+    try:
+        status = client.status()
+    except CoordinatorError:  # The removal has succeeded, so the command must not fail.
+        return []
+    # The leader demotes the other of two voters at once, but that master may not have heard of it yet.
+    voters = [each for each in status.masters if not each.is_standby]
+    standbys = [each.id for each in status.masters if each.id != status.leader_id]
+    if len(voters) > 2 or not standbys:
+        return []
+    names = " and ".join(standbys)
+    role = "is a standby" if len(standbys) == 1 else "are standbys"
+    return [
+        f"Only {status.leader_id} votes now, and {names} {role}, because two voters survive no more failures than "
+        f"one. The masters survive the failure of {names}, but not of {status.leader_id}. A standby keeps a copy of "
+        "their state, so keep its disk. It votes again once a third master is added and running."
+    ]
+
+
 @click.group(cls=Group)
 def masters() -> None:
     """List, add, remove or replace masters, or transfer leadership."""
@@ -87,7 +107,8 @@ def masters() -> None:
 def list_masters(session: Session) -> None:
     """List the masters and their Raft state.
 
-    Also works without a leader: any reachable master reports its own view.
+    Also works without a leader: any reachable master reports its own view. A standby has no vote and needs no action:
+    it is catching up, or waits for a third master. A learner has lost its data, and needs `masters replace`.
 
     \b
     Examples:
@@ -145,6 +166,8 @@ def remove(session: Session, master: str) -> None:
     `clusterctl certs rotate start`, and revoke the token serve-MASTER-... if `clusterctl tokens list` shows one.
     To remove its machine's workers too, use `clusterctl machines remove` instead.
 
+    If two masters remain, only one votes, and the other is a standby until a third is added.
+
     \b
     Examples:
       clusterctl masters remove m3
@@ -154,7 +177,7 @@ def remove(session: Session, master: str) -> None:
         raise InvalidRequest(f"unknown master {master!r}; use one of {', '.join(known)}")
     with warning_of_ended_backups(session, [master]):
         client.masters.remove(master)
-    session.show({}, lambda: f"{master} was removed")
+    session.show({}, lambda: join_lines(f"{master} was removed", *map(paragraph, standby_note(client))))
 
 
 @masters.command("replace")

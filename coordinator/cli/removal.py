@@ -13,7 +13,7 @@ import click
 
 from coordinator.cli.drain import DrainMonitor
 from coordinator.cli.join_leave import drain_timeout_option
-from coordinator.cli.masters import warning_of_ended_backups
+from coordinator.cli.masters import standby_note, warning_of_ended_backups
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import split_address
 from coordinator.common.console.completion import NODE
@@ -155,4 +155,6 @@ def remove_machine(session: Session, host: str, may_drain: bool, timeout_s: floa
     prefixes = tuple(map(first_token_prefix, daemons.masters))
     names = [token.name for token in client.tokens.list().tokens if token.name.startswith(prefixes)]
     lines += [f"Its token stays valid. Unless callers use it, run `clusterctl tokens revoke {name}`." for name in names]
+    if daemons.masters:
+        lines += standby_note(client)
     session.show({"host": host, "removed": [*daemons.ids]}, lambda: join_lines(*map(paragraph, lines)))

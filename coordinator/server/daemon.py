@@ -336,6 +336,7 @@ class MasterDaemon:
         view = health_view.View(
             master_id=self._settings.id,
             cluster_name=self._config.name,
+            role=self._master.role,
             leader_id=self._master.leader_id,
             is_stopping=self._stopping.is_set(),
             sessions=self._hub.count,

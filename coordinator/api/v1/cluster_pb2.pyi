@@ -267,7 +267,9 @@ class Master(_message.Message):
     peer_address: _builtins.str
     """host:port of its peer port."""
     role: _builtins.str
-    """"leader", "follower", "candidate", "learner" (non-voting), or "unreachable" from the responding master."""
+    """"leader", "follower", "candidate", "standby" (see is_standby), "learner" (its disk is new and may not vote yet), or
+    "unreachable" from the responding master.
+    """
     leader_id: _builtins.str
     """Id of its current leader; empty if it has none."""
     term: _builtins.int
@@ -307,7 +309,7 @@ class Master(_message.Message):
     stopped_unix_ms: _builtins.int
     """When an unreachable master announced a clean stop; 0 if it did not."""
     is_standby: _builtins.bool
-    """True for a learner that needs no operator: it is catching up after joining, or waits for a third master."""
+    """True for a member without a vote: it is catching up after joining, or waits for a third master."""
     sync_ms: _builtins.float
     """The median time of the latest syncs of its log; 0 if there were too few in the last minute."""
     @_builtins.property

@@ -345,7 +345,7 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AddMaster(self, request, context):
-        """Adds a master as a learner. It is promoted once it has caught up.
+        """Adds a master as a standby. It is promoted once it has caught up.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -87,7 +87,7 @@ class ClusterServiceStub:
     ReplaceMaster: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ReplaceMasterRequest, _cluster_pb2.ReplaceMasterResponse]
     """Promotes a master with a new, empty disk to voter once it has caught up."""
     AddMaster: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.AddMasterRequest, _cluster_pb2.AddMasterResponse]
-    """Adds a master as a learner. It is promoted once it has caught up."""
+    """Adds a master as a standby. It is promoted once it has caught up."""
     RemoveMaster: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.RemoveMasterRequest, _cluster_pb2.RemoveMasterResponse]
     """Removes a master and revokes its certificate."""
     Backup: _grpc.UnaryStreamMultiCallable[_cluster_pb2.BackupRequest, _cluster_pb2.BackupResponse]
@@ -147,7 +147,7 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     ReplaceMaster: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ReplaceMasterRequest, _cluster_pb2.ReplaceMasterResponse]  # type: ignore[assignment]
     """Promotes a master with a new, empty disk to voter once it has caught up."""
     AddMaster: _aio.UnaryUnaryMultiCallable[_cluster_pb2.AddMasterRequest, _cluster_pb2.AddMasterResponse]  # type: ignore[assignment]
-    """Adds a master as a learner. It is promoted once it has caught up."""
+    """Adds a master as a standby. It is promoted once it has caught up."""
     RemoveMaster: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RemoveMasterRequest, _cluster_pb2.RemoveMasterResponse]  # type: ignore[assignment]
     """Removes a master and revokes its certificate."""
     Backup: _aio.UnaryStreamMultiCallable[_cluster_pb2.BackupRequest, _cluster_pb2.BackupResponse]  # type: ignore[assignment]
@@ -354,7 +354,7 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.AddMasterRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.AddMasterResponse, _abc.Awaitable[_cluster_pb2.AddMasterResponse]]:
-        """Adds a master as a learner. It is promoted once it has caught up."""
+        """Adds a master as a standby. It is promoted once it has caught up."""
 
     @_abc_1.abstractmethod
     def RemoveMaster(

@@ -292,6 +292,7 @@ class Hello(_message.Message):
     APPLIED_GENERATION_FIELD_NUMBER: _builtins.int
     LAUNCHES_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_MAX_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
     cluster_name: _builtins.str
     """Its configured cluster name. A mismatch is refused."""
     protocol_version: _builtins.int
@@ -300,6 +301,8 @@ class Hello(_message.Message):
     """Generation of the last assignment that it has applied."""
     cluster_version_max: _builtins.int
     """The highest cluster version that it supports; 0 if that is below 3."""
+    cluster_id: _builtins.str
+    """Id of the cluster that its data belongs to; empty before its first session. A mismatch is refused."""
     @_builtins.property
     def node(self) -> _types_pb2.Node:
         """The worker's self-description. State and timestamps are ignored."""
@@ -317,10 +320,11 @@ class Hello(_message.Message):
         applied_generation: _builtins.int = ...,
         launches: _abc.Iterable[Global___LaunchReport] | None = ...,
         cluster_version_max: _builtins.int = ...,
+        cluster_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "cluster_name", b"cluster_name", "cluster_version_max", b"cluster_version_max", "launches", b"launches", "node", b"node", "protocol_version", b"protocol_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version_max", b"cluster_version_max", "launches", b"launches", "node", b"node", "protocol_version", b"protocol_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

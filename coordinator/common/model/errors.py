@@ -105,6 +105,11 @@ class Refused(DefiniteError):
         return self.STATUS_BY_REASON[self.reason]
 
 
+OTHER_CLUSTER_ADVICE = (
+    "if the masters have lost their data, keep this worker's, run `clusterctl restore masters`, and then pass "
+    "--accept-cluster; otherwise use its own masters or an empty data directory"
+)
+"""What to do about a worker whose data has another cluster id than the masters."""
 OTHER_VERSION_ADVICE = "check that it is the right daemon and release"
 """What to do about a daemon that does not speak this code's protocol."""
 

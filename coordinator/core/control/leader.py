@@ -235,6 +235,10 @@ class LeaderControl:
         found = (problem for subscription in self._subscriptions for problem in subscription.problems())
         return (*self._membership.damping.problems(self._now), *self._connectivity.problems(self._now), *found)
 
+    def foreign_worker_problems(self) -> list[str]:
+        """Return the critical problems about workers that were refused for having another cluster's data."""
+        return self._membership.foreign_workers.problems(self._now, self._state)
+
     def problems_naming_users(self) -> tuple[str, ...]:
         """Return the status warnings that come from the shards' statistics.
 

@@ -10,6 +10,7 @@ from coordinator.common.config.settings import SessionSettings
 from coordinator.common.model import Monotonic, Node, NodeState
 from coordinator.common.model.cluster_version import WORKERS_VERSION_MIN
 from coordinator.common.model.codec import node_from_proto
+from coordinator.common.model.errors import OTHER_CLUSTER_ADVICE
 from coordinator.common.model.slowness import WrongSuspicions
 from coordinator.core.control.interface import SessionOpened
 
@@ -138,6 +139,16 @@ def hello_problem(
             f"{node.grpc_address} an id of its own, or stop the other first"
         )
     return ""
+
+
+def cluster_problem(hello: session_pb2.Hello, cluster_id: str) -> str:
+    """Return an error message if a worker's data belongs to another cluster, otherwise an empty string."""
+    if not hello.cluster_id or not cluster_id or hello.cluster_id == cluster_id:
+        return ""
+    return (
+        f"this worker's data belongs to cluster {hello.cluster_id}, the masters to cluster {cluster_id}; "
+        f"{OTHER_CLUSTER_ADVICE}"
+    )
 
 
 def supported_version(hello: session_pb2.Hello) -> int:

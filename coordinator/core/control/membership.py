@@ -17,7 +17,7 @@ Invariants
 6. Stateless workers have longer heartbeat and suspicion timers (`SessionSettings.for_worker`), but the same lease.
 7. Slow is not dead. Both deadlines are later while the worker's or the leader's timers run late (slowness.py).
    Separately, the suspicion timeout doubles, once, after a suspicion that the worker has refuted.
-8. Only a worker that supports the cluster version has a session.
+8. Only a worker that supports the cluster version, and has no data of another cluster, is registered or has a session.
 
 If two processes use one id, the newest Hello wins, so restarts take effect immediately. The exception is an older
 process that is still responsive at a different gRPC address. That is a misconfiguration, so the newcomer is refused and
@@ -38,6 +38,7 @@ from coordinator.common.model.clock import LEASE_MARGIN
 from coordinator.common.model.slowness import Lateness, bounded
 from coordinator.core.control.assignment import AssignmentIndex
 from coordinator.core.control.damping import SLOWDOWN, Damping
+from coordinator.core.control.foreign_workers import ForeignWorkers
 from coordinator.core.control.interface import (
     Action,
     Applied,
@@ -62,6 +63,7 @@ from coordinator.core.control.liveness import (
     LivenessRecord,
     NodeLive,
     close_reason,
+    cluster_problem,
     describe_silence,
     hello_problem,
     responsive_workers,
@@ -118,6 +120,7 @@ class Membership:
         self._planned_wake: Monotonic | None = None
         self._detection_resumes_at = now
         self.damping = Damping(settings, self.responsive)
+        self.foreign_workers = ForeignWorkers()
         for node_id in state.nodes:
             self._timers.set(node_id, now)
 
@@ -262,6 +265,8 @@ class Membership:
         return actions
 
     def _on_opened(self, now: Monotonic, event: SessionOpened) -> list[Action]:
+        if refusal := self._refuse_if_foreign(now, event):
+            return refusal
         node_id = event.hello.node.id
         older = self._liveness.get(node_id)
         problem = hello_problem(now, older, event.hello, self._settings)
@@ -285,6 +290,14 @@ class Membership:
         if older is None and self._liveness[node_id].is_record_of(self._state.nodes.get(node_id)):
             self._last_reconnect_at = now
         return actions + self._reconcile(now, node_id)
+
+    def _refuse_if_foreign(self, now: Monotonic, opened: SessionOpened) -> list[Action]:
+        """Close the session of a worker whose data belongs to another cluster."""
+        problem = cluster_problem(opened.hello, self._state.cluster_id)
+        if not problem:
+            return []
+        self.foreign_workers.note(now, opened.hello)
+        return [CloseSession(opened.session, problem, final=True)]
 
     def _on_heartbeat(self, now: Monotonic, event: HeartbeatReceived) -> list[Action]:
         if not self.is_current(event.node_id, event.session):
@@ -343,7 +356,7 @@ class Membership:
         liveness = self._liveness.get(node_id)
         if liveness is not None and (record is None or record.state not in REGISTERED):
             liveness.is_expiring = False
-        actions = self._update_session(liveness, record)
+        actions = self._update_session(now, liveness, record)
         command, due = self._decide(now, record, liveness)
         if command is not None and (retry_at := self._throttle_failover(now, node_id, command)) is not None:
             due = retry_at
@@ -378,7 +391,7 @@ class Membership:
             liveness.is_expiring |= command.HasField("expire_node") or command.HasField("leave_node")
         return list(proposed)
 
-    def _update_session(self, liveness: LivenessRecord | None, record: Node | None) -> list[Action]:
+    def _update_session(self, now: Monotonic, liveness: LivenessRecord | None, record: Node | None) -> list[Action]:
         """Welcome a session once its worker is registered, and close it when the registration ends."""
         if liveness is None or liveness.session is None:
             return []
@@ -387,10 +400,15 @@ class Membership:
             liveness.session, liveness.welcomed = None, False
             return [CloseSession(session, problem, final=True)]
         if not liveness.welcomed:
+            # A session that opened before the bootstrap had no cluster id to be compared with.
+            if refusal := self._refuse_if_foreign(now, liveness.opened):
+                liveness.session = None
+                return refusal
             if liveness.must_register(record) or liveness.is_expiring:
                 return []
             liveness.welcomed = True
             self._welcomed.append(liveness.opened)
+            self.foreign_workers.forget(liveness.node.id)
             welcome = session_pb2.Welcome(
                 leader_id=self._leader_id,
                 term=self._term,

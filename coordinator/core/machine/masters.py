@@ -31,7 +31,9 @@ def set_members(draft: Draft, command: command_pb2.SetMembers) -> None:
     """Replace the list of masters. This never refuses, because the entry took effect when it entered the log."""
     draft.members = tuple(map(member_from_proto, command.members))
     draft.changes.append(MembersChanged())
-    names = (each.id if each.is_voter else f"{each.id} (learner)" for each in draft.members)
+    # Events are replicated state, so masters of two releases must write the same text.
+    role = "standby" if draft.cluster_version >= 3 else "learner"
+    names = (each.id if each.is_voter else f"{each.id} ({role})" for each in draft.members)
     draft.record("master", "cluster", f"the masters are {', '.join(names)}")
 
 

@@ -104,9 +104,15 @@ class MasterContext:
         return self.credentials.expires_ms if self.credentials else UNSET_MS
 
     @property
+    def role(self) -> str:
+        """The role that operators see. Raft calls a standby a learner too, but a standby needs no operator."""
+        role = str(self.raft.status().role)
+        return "standby" if role == "learner" and self.is_standby else role
+
+    @property
     def is_learner(self) -> bool:
         """Whether this master is listed as a voter but its disk is not admitted yet, as after a disk replacement."""
-        return str(self.raft.status().role) == "learner" and not self.is_standby
+        return self.role == "learner"
 
     @property
     def is_standby(self) -> bool:

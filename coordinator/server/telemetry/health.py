@@ -66,6 +66,7 @@ class View:
 
     master_id: str
     cluster_name: str
+    role: str
     leader_id: str
     """Empty if no leader is known."""
     is_stopping: bool
@@ -102,7 +103,7 @@ def health_document(
         **{key: value for part in server_parts() for key, value in part.health(state).items()},
         "cluster": view.cluster_name,
         "version": build_version(),
-        "role": raft.role,
+        "role": view.role,
         "leader": view.leader_id,
         "term": raft.term,
         "commit_index": raft.commit_index,

@@ -60,6 +60,8 @@ class StatusInputs:
     """Workers with an open session; None on a follower."""
     refusals: Sequence[str | WorkerProblem] = field(default_factory=tuple)
     """Problems reported by the controllers."""
+    foreign_worker_problems: Sequence[str] = field(default_factory=tuple)
+    """Problems about workers that the leader has refused for having another cluster's data."""
     plan: Plan = field(default_factory=Plan)
     """The leader's latest placement plan."""
     shard_health: Sequence[cluster_pb2.ShardHealth] = field(default_factory=tuple)
@@ -237,6 +239,7 @@ def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str]
     workers, shortages, blocked = _worker_and_replica_problems(state, inputs)
     critical = [
         *([] if _restarting_masters(inputs) else _master_problems(inputs.masters, is_bootstrapped=True)),
+        *inputs.foreign_worker_problems,
         *map(str, group_by_cause(_disk_problems(state, inputs))),
         *_overload_problems(state, inputs),
         *_copy_problems(state, inputs.shard_health),
@@ -249,7 +252,7 @@ def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str]
     found = [
         *machine_problems(state, inputs.masters, inputs.now_ms),
         *map(str, workers),
-        *_no_worker_problems(state),
+        *([] if inputs.foreign_worker_problems else _no_worker_problems(state)),
         *(
             f"master {master.id} has no vote yet and is unreachable; start it, or run `clusterctl masters remove "
             f"{master.id}`"

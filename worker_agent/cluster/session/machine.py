@@ -47,7 +47,7 @@ from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.model import Monotonic
 from coordinator.common.model.clock import NO_LEASE
 from coordinator.common.model.cluster_version import CLUSTER_VERSION
-from coordinator.common.model.errors import OTHER_VERSION_ADVICE
+from coordinator.common.model.errors import OTHER_CLUSTER_ADVICE, OTHER_VERSION_ADVICE
 from coordinator.common.model.slowness import SLOWDOWN_MAX, Lateness, bounded
 from coordinator.common.runtime.backoff import backoff_s
 from worker_agent.cluster.session.interface import (
@@ -342,6 +342,7 @@ class WorkerSession:
             applied_generation=self._applied_generation,
             launches=launches,
             cluster_version_max=CLUSTER_VERSION,
+            cluster_id=self._cluster_id,
         )
         self._phase = Phase.HANDSHAKING
         self._deadline = _after(now, self._timeout_factor * self._times.welcome_s)
@@ -408,13 +409,8 @@ class WorkerSession:
             self._fail(now, f"master {self._address} offers {offer}")
             return
         if self._cluster_id and welcome.cluster_id and welcome.cluster_id != self._cluster_id:
-            self._end(
-                1,
-                f"this worker's data belongs to cluster {self._cluster_id}, master {self._address} to cluster "
-                f"{welcome.cluster_id}; if the masters have lost their data, keep this worker's, run `clusterctl "
-                "restore masters`, and then pass --accept-cluster; otherwise use its own masters or an empty data "
-                "directory",
-            )
+            problem = f"this worker's data belongs to cluster {self._cluster_id}"
+            self._end(1, f"{problem}, master {self._address} to cluster {welcome.cluster_id}; {OTHER_CLUSTER_ADVICE}")
             return
         self._cluster_id = welcome.cluster_id or self._cluster_id
         self._leader_id = welcome.leader_id

@@ -15,8 +15,10 @@ from coordinator.common.model.errors import NoLeader, OutcomeUnknown
 from coordinator.common.model.slowness import Lateness
 from coordinator.core.control.assignment import AssignmentIndex
 from coordinator.core.control.damping import SLOWDOWN
+from coordinator.core.control.foreign_workers import REMEMBERED_S
 from coordinator.core.control.interface import (
     Action,
+    Applied,
     CloseSession,
     DiscoveryReported,
     GoodbyeReceived,
@@ -554,3 +556,50 @@ def test_a_worker_that_is_older_than_the_cluster_version_has_no_session() -> Non
     actions = scene.tell(SessionOpened(2, old_hello("w2")))
     assert [action.session for action in only(actions, CloseSession)] == [2]
     assert not operations(actions)
+
+
+def hello_from(cluster_id: str, name: str) -> session_pb2.Hello:
+    """Build the Hello of a worker that has a cluster's data."""
+    message = hello(name)
+    message.cluster_id = cluster_id
+    return message
+
+
+def test_a_worker_of_another_cluster_is_refused_and_reported_until_it_joins() -> None:
+    """It is never registered, and the problem outlasts its process for as long as no worker holds the shards."""
+    scene = Scene()
+    for session, name in enumerate(("w1", "w2")):
+        (closed,) = scene.tell(SessionOpened(session, hello_from("old", name)))
+        assert closed.final
+        assert "belongs to cluster old, the masters to cluster c1" in closed.reason
+    assert not scene.machine.state.nodes
+    foreign = scene.membership.foreign_workers
+    (problem,) = foreign.problems(Monotonic(scene.now + 10 * REMEMBERED_S), scene.machine.state)
+    assert problem.startswith("refused w1, w2, whose data belongs to cluster old, because the masters are cluster c1")
+
+    assert welcomes(scene.settle(scene.tell(SessionOpened(3, hello_from("c1", "w1"))))) == [3]
+    (problem,) = foreign.problems(scene.now, scene.machine.state)
+    assert problem.startswith("refused w2, whose")
+
+
+def test_a_stray_worker_of_another_cluster_is_reported_for_a_while() -> None:
+    """It does not disturb the worker that has its id, and a working cluster becomes healthy again."""
+    scene = Scene()
+    scene.join(1, "w1")
+    (closed,) = scene.tell(SessionOpened(2, hello_from("other", "w1")))
+    assert (closed.session, scene.membership.session_of("w1")) == (2, 1)
+    foreign = scene.membership.foreign_workers
+    assert foreign.problems(scene.now, scene.machine.state)
+    assert not foreign.problems(Monotonic(scene.now + REMEMBERED_S + 1), scene.machine.state)
+
+
+def test_a_worker_of_another_cluster_that_waits_for_the_bootstrap_is_refused_after_it() -> None:
+    """The workers of a master that has lost its data are already dialing when it is elected."""
+    scene = Scene()
+    scene.machine = MachineDriver()
+    scene.begin()
+    assert scene.tell(SessionOpened(1, hello_from("old", "w1"))) == []
+    scene.machine.bootstrap()
+    (closed,) = scene.tell(Applied(state=scene.machine.state, changes=()))
+    assert (closed.session, closed.final) == (1, True)
+    assert scene.membership.foreign_workers.problems(scene.now, scene.machine.state)
