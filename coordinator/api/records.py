@@ -3331,3 +3331,20 @@ class TriggerJobResponse(Record, proto="cron.TriggerJobResponse"):
 
     scheduled_at_unix_ms: int = 0
     """Identifies the launch within its job."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class WatchShardsResponse(Record, proto="cluster.WatchShardsResponse"):
+    """The whole shard map, or a heartbeat. A slow reader may skip maps, but always gets the latest."""
+
+    cluster_id: str = ""
+    """The cluster id. A restore changes it; then take the map whatever its generation."""
+    generation: int = 0
+    """A Raft index at which the cluster had this map. A later map has a higher one, on every master. A heartbeat
+    repeats that of the stream's last map."""
+    shards: Sequence[Shard] = field(default_factory=list)
+    """Sorted by range. Empty in a heartbeat, as are the following fields."""
+    addresses: Mapping[str, str] = field(default_factory=dict)
+    """host:port of the gRPC server of each worker that can hold shards, by id."""
+    masters: Sequence[str] = field(default_factory=list)
+    """The masters' gRPC addresses, unless they are the configured ones."""

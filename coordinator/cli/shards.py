@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 import click
 
@@ -23,6 +24,7 @@ from coordinator.common.console.formatting import (
     size,
 )
 from coordinator.common.console.nodes import get_node
+from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.structure import to_plain
 from coordinator.common.console.table import Column, facts, table
@@ -144,22 +146,45 @@ def shards() -> None:
 
 @shards.command("list")
 @click.option("--node", type=NODE, default="", help="Only shards that this worker holds or receives.")
+@click.option("--watch", "-w", is_flag=True, help="Print the map again after each change, until interrupted.")
 @pass_session
-def list_shards(session: Session, node: str) -> None:
+def list_shards(session: Session, node: str, watch: bool) -> None:
     """List the shards with their size, traffic and replicas.
 
     ABSENT lists replicas that are offline and expected to return.
+
+    --watch leaves out size and traffic. With -o json, it prints each map on one line.
 
     \b
     Examples:
       clusterctl shards list
       clusterctl shards list --node w1
+      clusterctl shards list --watch -o json
       clusterctl shards list -o json | jq '[.shards[] | select((.in_sync | length) < 2)] | length'
     """
+    if watch:
+        _watch_shards(session, node)
+        return
     response = session.client(ClusterClient).shards.list(node_id=node, with_stats=True)
     if node and not response.shards:
         get_node(session.client(ClusterClient), node)  # Report a mistyped ID instead of printing an empty list.
     session.show(response, lambda: shards_table(response.shards, response.stats))
+
+
+def _watch_shards(session: Session, node: str) -> None:
+    client = session.client(ClusterClient)
+    if node:
+        get_node(client, node)  # Report a mistyped ID instead of watching an empty list.
+    shown: records.WatchShardsResponse | None = None
+    for whole in client.shards.watch():
+        selected = [shard for shard in whole.shards if not node or node in (*shard.in_sync, *shard.joining)]
+        shard_map = replace(whole, shards=selected)
+        # The change may concern only other workers' shards.
+        if shown is not None and replace(shown, generation=shard_map.generation) == shard_map:
+            continue
+        shown = shard_map
+        heading = f"{local_time(now_unix_ms())}  generation {shard_map.generation} of cluster {shard_map.cluster_id}"
+        session.show_item(shard_map, join_lines(heading, shards_table(selected), ""))
 
 
 @shards.command("show")

@@ -58,6 +58,9 @@ from coordinator.server.rpc.context import MasterContext
 from coordinator.server.rpc.forward import Forwarder, MasterChannels
 from coordinator.server.rpc.request_ids import RequestIdInterceptor
 from coordinator.server.rpc.sessions import SessionHub, SessionServicer
+from coordinator.server.rpc.shard_feed import ShardFeed
+from coordinator.server.rpc.shard_listing import ShardListing
+from coordinator.server.rpc.stream_waiter import StreamWaiter
 from coordinator.server.slow_leader import hand_off_while_slow
 from coordinator.server.telemetry import health as health_view
 from coordinator.server.telemetry.event_log import EventLog
@@ -133,7 +136,11 @@ class MasterDaemon:
         self._discovery = make_discovery(config)
         self._raft.on_transition(lambda transition: self._follow_cluster_id(transition.state.cluster_id))
         self._metrics.registry.register(ConsulCollector(self._discovery))
-        self._event_log = EventLog(self._raft, self._stopping)
+        self._event_waiter = StreamWaiter(self_id, self._raft, self._stopping)
+        self._event_log = EventLog(self._raft, self._event_waiter)
+        self._shard_waiter = StreamWaiter(self_id, self._raft, self._stopping)
+        self._shard_listing = ShardListing(self._master.budget)
+        self._shard_feed = ShardFeed(self._raft, self._shard_listing, self._shard_waiter)
         self._driver: LeaderDriver = LeaderDriver(
             master=self._master,
             hub=self._hub,
@@ -221,6 +228,8 @@ class MasterDaemon:
             forwarder=Forwarder(self._master, self._channels),
             channels=self._channels,
             event_log=self._event_log,
+            shard_listing=self._shard_listing,
+            shard_feed=self._shard_feed,
             discovery=self._discovery,
             admission=self._admission,
         )
@@ -262,7 +271,7 @@ class MasterDaemon:
     async def stop(self) -> None:
         """Transfer leadership, close sessions and streams, and close the log, within STOP_TIMEOUT_S."""
         self._stopping.set()
-        self._event_log.wake()
+        self._wake_streams()
         try:
             async with asyncio.timeout(STOP_TIMEOUT_S):
                 await self._health.enter_graceful_shutdown()
@@ -270,6 +279,10 @@ class MasterDaemon:
                 await self._shut_down()
         except TimeoutError:
             _log.warning("master %s did not stop cleanly within %g s", self._settings.id, STOP_TIMEOUT_S)
+
+    def _wake_streams(self) -> None:
+        self._event_waiter.wake()
+        self._shard_waiter.wake()
 
     async def _transfer_leadership(self) -> None:
         if not self._raft.is_leader or sum(each.is_voter for each in self._raft.members) == 1:
@@ -354,9 +367,10 @@ class MasterDaemon:
         self._discovery.set_cluster_id(self._raft.cluster_id or applied_id)
 
     async def _watch(self) -> None:
-        """Publish changes of readiness and leadership to the health service and discovery."""
+        """Publish changes of readiness and leadership to the streams, the health service and discovery."""
         while True:
             self._raft.status_changed.clear()
+            self._wake_streams()
             leader_id = self._master.leader_id
             status = (self._raft.is_ready and bool(leader_id), self._raft.is_leader, leader_id)
             if status != self._published:

@@ -1101,6 +1101,89 @@ class ListShardsResponse(_message.Message):
 Global___ListShardsResponse: _TypeAlias = ListShardsResponse  # noqa: Y015
 
 @_typing.final
+class WatchShardsRequest(_message.Message):
+    """Request for WatchShards."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WatchShardsRequest: _TypeAlias = WatchShardsRequest  # noqa: Y015
+
+@_typing.final
+class WatchShardsResponse(_message.Message):
+    """The whole shard map, or a heartbeat. A slow reader may skip maps, but always gets the latest."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class AddressesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
+    ADDRESSES_FIELD_NUMBER: _builtins.int
+    MASTERS_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    """The cluster id. A restore changes it; then take the map whatever its generation."""
+    generation: _builtins.int
+    """A Raft index at which the cluster had this map. A later map has a higher one, on every master.
+    A heartbeat repeats that of the stream's last map.
+    """
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Shard]:
+        """Sorted by range. Empty in a heartbeat, as are the following fields."""
+
+    @_builtins.property
+    def addresses(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """host:port of the gRPC server of each worker that can hold shards, by id."""
+
+    @_builtins.property
+    def masters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The masters' gRPC addresses, unless they are the configured ones."""
+
+    def __init__(
+        self,
+        *,
+        cluster_id: _builtins.str = ...,
+        generation: _builtins.int = ...,
+        shards: _abc.Iterable[_types_pb2.Shard] | None = ...,
+        addresses: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        masters: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cluster_id", b"cluster_id", "generation", b"generation", "masters", b"masters", "shards", b"shards"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WatchShardsResponse: _TypeAlias = WatchShardsResponse  # noqa: Y015
+
+@_typing.final
 class LocateKeysRequest(_message.Message):
     """Request for LocateKeys."""
 
@@ -1846,6 +1929,7 @@ class StreamEventsRequest(_message.Message):
     CONTINUES_FIELD_NUMBER: _builtins.int
     SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
     from_sequence: _builtins.int
     """First sequence number to return; 0 to start with the most recent events."""
     latest: _builtins.int
@@ -1856,12 +1940,16 @@ class StreamEventsRequest(_message.Message):
     """Only events of this kind; empty for all."""
     continues: _builtins.bool
     """Set when resuming a broken stream. If `from_sequence` is no longer retained, the call fails with Overloaded instead
-    of skipping events.
+    of skipping events. If it is beyond the end of the log, the call fails with FAILED_PRECONDITION.
     """
     since_unix_ms: _builtins.int
     """Only events from this time on. With it, a `latest` of 0 means all of them."""
     until_unix_ms: _builtins.int
     """Only events up to this time; 0 for no limit. It excludes `follow`."""
+    cluster_id: _builtins.str
+    """When resuming, the `cluster_id` of the last response. If the cluster has been restored since, the call fails with
+    FAILED_PRECONDITION, because its sequence numbers now mean other events.
+    """
     def __init__(
         self,
         *,
@@ -1872,10 +1960,11 @@ class StreamEventsRequest(_message.Message):
         continues: _builtins.bool = ...,
         since_unix_ms: _builtins.int = ...,
         until_unix_ms: _builtins.int = ...,
+        cluster_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["continues", b"continues", "follow", b"follow", "from_sequence", b"from_sequence", "kind", b"kind", "latest", b"latest", "since_unix_ms", b"since_unix_ms", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "continues", b"continues", "follow", b"follow", "from_sequence", b"from_sequence", "kind", b"kind", "latest", b"latest", "since_unix_ms", b"since_unix_ms", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1888,18 +1977,26 @@ class StreamEventsResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     EVENTS_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    NEXT_SEQUENCE_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    """The cluster id."""
+    next_sequence: _builtins.int
+    """The `from_sequence` with which to resume after this message; 0 until the log has reached the requested start."""
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Event]:
-        """In sequence order. The first message is sent immediately and may be empty."""
+        """In sequence order. The first message is sent immediately and may be empty. A heartbeat is empty too."""
 
     def __init__(
         self,
         *,
         events: _abc.Iterable[_types_pb2.Event] | None = ...,
+        cluster_id: _builtins.str = ...,
+        next_sequence: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "events", b"events", "next_sequence", b"next_sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

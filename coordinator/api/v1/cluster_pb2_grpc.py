@@ -80,6 +80,11 @@ class ClusterServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ListShardsRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ListShardsResponse.FromString,
                 _registered_method=True)
+        self.WatchShards = channel.unary_stream(
+                '/coordinator.v1.ClusterService/WatchShards',
+                request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.WatchShardsRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.WatchShardsResponse.FromString,
+                _registered_method=True)
         self.LocateKeys = channel.unary_unary(
                 '/coordinator.v1.ClusterService/LocateKeys',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.LocateKeysRequest.SerializeToString,
@@ -239,6 +244,15 @@ class ClusterServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def WatchShards(self, request, context):
+        """Streams the shard map: at once, and again after each change. In between, it sends a heartbeat every second.
+        A master that loses its leader or stops ends the stream with UNAVAILABLE. Then, or after 5 s without a message,
+        keep the last map and call another master.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def LocateKeys(self, request, context):
         """Returns the shard and replicas of each key.
         """
@@ -324,7 +338,7 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def StreamEvents(self, request, context):
-        """Streams the event log.
+        """Streams the event log. With `follow`, it sends heartbeats and ends like WatchShards.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -412,6 +426,11 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.ListShards,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ListShardsRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ListShardsResponse.SerializeToString,
+            ),
+            'WatchShards': grpc.unary_stream_rpc_method_handler(
+                    servicer.WatchShards,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.WatchShardsRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.WatchShardsResponse.SerializeToString,
             ),
             'LocateKeys': grpc.unary_unary_rpc_method_handler(
                     servicer.LocateKeys,
@@ -748,6 +767,33 @@ class ClusterService:
             '/coordinator.v1.ClusterService/ListShards',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ListShardsRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ListShardsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WatchShards(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/coordinator.v1.ClusterService/WatchShards',
+            coordinator_dot_api_dot_v1_dot_cluster__pb2.WatchShardsRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_cluster__pb2.WatchShardsResponse.FromString,
             options,
             channel_credentials,
             insecure,

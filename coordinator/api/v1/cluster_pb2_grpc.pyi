@@ -56,6 +56,11 @@ class ClusterServiceStub:
     """Changes a worker's share of the load."""
     ListShards: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ListShardsRequest, _cluster_pb2.ListShardsResponse]
     """Lists the shards."""
+    WatchShards: _grpc.UnaryStreamMultiCallable[_cluster_pb2.WatchShardsRequest, _cluster_pb2.WatchShardsResponse]
+    """Streams the shard map: at once, and again after each change. In between, it sends a heartbeat every second.
+    A master that loses its leader or stops ends the stream with UNAVAILABLE. Then, or after 5 s without a message,
+    keep the last map and call another master.
+    """
     LocateKeys: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.LocateKeysRequest, _cluster_pb2.LocateKeysResponse]
     """Returns the shard and replicas of each key."""
     MoveShard: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.MoveShardRequest, _cluster_pb2.MoveShardResponse]
@@ -81,7 +86,7 @@ class ClusterServiceStub:
     AbortMove: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.AbortMoveRequest, _cluster_pb2.AbortMoveResponse]
     """Rolls back a move."""
     StreamEvents: _grpc.UnaryStreamMultiCallable[_cluster_pb2.StreamEventsRequest, _cluster_pb2.StreamEventsResponse]
-    """Streams the event log."""
+    """Streams the event log. With `follow`, it sends heartbeats and ends like WatchShards."""
     TransferLeadership: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.TransferLeadershipRequest, _cluster_pb2.TransferLeadershipResponse]
     """Transfers leadership to another master."""
     ReplaceMaster: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ReplaceMasterRequest, _cluster_pb2.ReplaceMasterResponse]
@@ -116,6 +121,11 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     """Changes a worker's share of the load."""
     ListShards: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ListShardsRequest, _cluster_pb2.ListShardsResponse]  # type: ignore[assignment]
     """Lists the shards."""
+    WatchShards: _aio.UnaryStreamMultiCallable[_cluster_pb2.WatchShardsRequest, _cluster_pb2.WatchShardsResponse]  # type: ignore[assignment]
+    """Streams the shard map: at once, and again after each change. In between, it sends a heartbeat every second.
+    A master that loses its leader or stops ends the stream with UNAVAILABLE. Then, or after 5 s without a message,
+    keep the last map and call another master.
+    """
     LocateKeys: _aio.UnaryUnaryMultiCallable[_cluster_pb2.LocateKeysRequest, _cluster_pb2.LocateKeysResponse]  # type: ignore[assignment]
     """Returns the shard and replicas of each key."""
     MoveShard: _aio.UnaryUnaryMultiCallable[_cluster_pb2.MoveShardRequest, _cluster_pb2.MoveShardResponse]  # type: ignore[assignment]
@@ -141,7 +151,7 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     AbortMove: _aio.UnaryUnaryMultiCallable[_cluster_pb2.AbortMoveRequest, _cluster_pb2.AbortMoveResponse]  # type: ignore[assignment]
     """Rolls back a move."""
     StreamEvents: _aio.UnaryStreamMultiCallable[_cluster_pb2.StreamEventsRequest, _cluster_pb2.StreamEventsResponse]  # type: ignore[assignment]
-    """Streams the event log."""
+    """Streams the event log. With `follow`, it sends heartbeats and ends like WatchShards."""
     TransferLeadership: _aio.UnaryUnaryMultiCallable[_cluster_pb2.TransferLeadershipRequest, _cluster_pb2.TransferLeadershipResponse]  # type: ignore[assignment]
     """Transfers leadership to another master."""
     ReplaceMaster: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ReplaceMasterRequest, _cluster_pb2.ReplaceMasterResponse]  # type: ignore[assignment]
@@ -227,6 +237,17 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ListShardsResponse, _abc.Awaitable[_cluster_pb2.ListShardsResponse]]:
         """Lists the shards."""
+
+    @_abc_1.abstractmethod
+    def WatchShards(
+        self,
+        request: _cluster_pb2.WatchShardsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_cluster_pb2.WatchShardsResponse], _abc.AsyncIterator[_cluster_pb2.WatchShardsResponse]]:
+        """Streams the shard map: at once, and again after each change. In between, it sends a heartbeat every second.
+        A master that loses its leader or stops ends the stream with UNAVAILABLE. Then, or after 5 s without a message,
+        keep the last map and call another master.
+        """
 
     @_abc_1.abstractmethod
     def LocateKeys(
@@ -330,7 +351,7 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.StreamEventsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_cluster_pb2.StreamEventsResponse], _abc.AsyncIterator[_cluster_pb2.StreamEventsResponse]]:
-        """Streams the event log."""
+        """Streams the event log. With `follow`, it sends heartbeats and ends like WatchShards."""
 
     @_abc_1.abstractmethod
     def TransferLeadership(

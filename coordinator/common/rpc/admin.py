@@ -4,23 +4,35 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Iterable
+from contextlib import aclosing
 
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
 from coordinator.api.v1 import cluster_pb2
 from coordinator.common.model.clock import check_period
-from coordinator.common.model.errors import CoordinatorError, Expired, RefusalReason, Refused
+from coordinator.common.model.errors import Expired, RefusalReason, Refused
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
-from coordinator.common.rpc.masters import LINEARIZABLE, MasterLink, consistency, new_request_id
+from coordinator.common.rpc.following import follow_stream, watch_shard_map
+from coordinator.common.rpc.masters import LINEARIZABLE, consistency, new_request_id
 from coordinator.common.rpc.outcomes import single_attempt
-from coordinator.common.rpc.retry import may_retry
 
 RECOVER_RETRIES = 3
 """Retries of a shard recovery that is refused as stale.
 
 That happens when a repair attempt changes the shard's epoch while the leader plans the recovery.
 """
+
+
+def _resume_after(request: cluster_pb2.StreamEventsRequest, response: cluster_pb2.StreamEventsResponse) -> None:
+    """Change the request so that it continues after the response."""
+    request.cluster_id = response.cluster_id or request.cluster_id
+    # A master of the previous release sends only the events.
+    after_events = response.events[-1].sequence + 1 if response.events else 0
+    next_sequence = response.next_sequence or after_events
+    if next_sequence:
+        request.from_sequence = next_sequence
+        request.continues = True
 
 
 class AsyncMastersClient(Namespace):
@@ -228,6 +240,19 @@ class AsyncShardsClient(Namespace):
         response = await self._masters.call(lambda link: link.cluster.ListShards, request)
         return from_proto(records.ListShardsResponse, response)
 
+    async def watch(self) -> AsyncGenerator[records.WatchShardsResponse]:
+        """Yield the shard map, and again after each change.
+
+        Each map has a higher `generation` than the last, or another `cluster_id` after a restore. A slow reader may
+        skip maps. If its master fails or is silent for 5 s, the watch continues on another.
+
+        Until the first map, it fails like any call. Afterwards it outlasts any outage, and logs a warning for one that
+        exceeds the client's timeout.
+        """
+        async with aclosing(watch_shard_map(self._masters)) as maps:
+            async for shard_map in maps:
+                yield from_proto(records.WatchShardsResponse, shard_map)
+
     async def locate(self, keys: Iterable[str], *, stale: bool = False) -> records.LocateKeysResponse:
         """Return the shard and replicas of each key, in input order.
 
@@ -394,6 +419,7 @@ class ShardsClient(BlockingNamespace[AsyncShardsClient]):
     _ASYNC = AsyncShardsClient
 
     list = blocking(AsyncShardsClient.list)
+    watch = blocking_iterator(AsyncShardsClient.watch)
     locate = blocking(AsyncShardsClient.locate)
     finish_restore = blocking(AsyncShardsClient.finish_restore)
     move = blocking(AsyncShardsClient.move)
@@ -528,13 +554,15 @@ class AsyncAdminClient(Namespace):
         Args:
             from_sequence: Yield all events from this sequence number on.
             latest: Or yield this many of the newest. 0 means 100, or all with `since_ms`.
-            follow: Wait for new events indefinitely, and resume on another master after a failure.
+            follow: Wait for new events indefinitely, and resume on another master after a failure or 5 s of silence.
             kind: Only events of this kind, such as "node" or "move".
             since_ms: The start of the period, in Unix milliseconds; 0 for no limit.
             until_ms: Its end, in Unix milliseconds; 0 for no limit.
 
         Raises:
             Overloaded: Unread events have already been dropped from the event log.
+            Refused: The cluster was restored during the stream, so its events cannot be resumed.
+            CoordinatorError: No master served the stream for as long as the client's timeout.
         """
         check_period(since_ms, until_ms)
         request = cluster_pb2.StreamEventsRequest(
@@ -545,36 +573,12 @@ class AsyncAdminClient(Namespace):
             since_unix_ms=since_ms,
             until_unix_ms=until_ms,
         )
-        failing_since_s: float | None = None
-        """When the stream started failing, or None while it is healthy."""
-        loop = asyncio.get_running_loop()
-        while True:
-            link = await self._masters.any()
-            try:
-                async for response in self._read_events(link, request):
-                    failing_since_s = None
-                    for event in response.events:
-                        request.from_sequence, request.continues = event.sequence + 1, True
-                        yield from_proto(records.Event, event)
-                if not follow:
-                    return
-            except CoordinatorError as error:
-                failing_since_s = loop.time() if failing_since_s is None else failing_since_s
-                if not may_retry(error) or loop.time() - failing_since_s > self._masters.timeout_s:
-                    raise
-            await asyncio.sleep(0.1)
-
-    async def _read_events(
-        self, link: MasterLink, request: cluster_pb2.StreamEventsRequest
-    ) -> AsyncGenerator[cluster_pb2.StreamEventsResponse]:
-        timeout_s = None if request.follow else self._masters.timeout_s
-        stream = link.cluster.StreamEvents(request, timeout=timeout_s)
-        try:
-            with single_attempt(link.address, request):
-                async for response in stream:
-                    yield response
-        finally:
-            stream.cancel()
+        responses = follow_stream(self._masters, lambda link: link.cluster.StreamEvents, request, is_endless=follow)
+        async with aclosing(responses):
+            async for response in responses:
+                _resume_after(request, response)
+                for event in response.events:
+                    yield from_proto(records.Event, event)
 
     async def backup(self) -> AsyncGenerator[records.BackupResponse]:
         """Yield the masters' state as the parts of a backup file. The first part holds the metadata.

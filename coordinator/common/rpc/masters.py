@@ -207,6 +207,10 @@ class Masters:
         self._used.clear()
         self._sweep = asyncio.get_running_loop().call_later(FAILED_IDLE_S, self._close_failed) if self._links else None
 
+    def prefer(self, address: str) -> None:
+        """Send later calls to this master first, because it has just responded."""
+        self._preferred = address
+
     def order(self) -> list[str]:
         """Return the addresses to try, starting with the master that last responded."""
         others = [address for address in self.addresses if address != self._preferred]
@@ -249,6 +253,11 @@ class CallAttempts:
         """Return an attempt's timeout, leaving time for another master if this one hangs."""
         left_s = self.time_left_s(now_s)
         return left_s if len(self._masters.addresses) == 1 else min(left_s, max(ATTEMPT_S_MIN, left_s / 2))
+
+    def try_last(self, address: str) -> None:
+        """Start a round in which every other master comes before this one."""
+        others = [other for other in self._masters.order() if other != address]
+        self._todo = [*others, address]
 
     def next_address(self) -> str:
         """Return the next address to try."""

@@ -38,6 +38,7 @@ _CORE_ROLES: dict[str, frozenset[Role]] = {
     _CLUSTER + "RemoveNode": OPERATORS,
     _CLUSTER + "SetNodeWeight": OPERATORS,
     _CLUSTER + "ListShards": EVERYBODY,
+    _CLUSTER + "WatchShards": EVERYBODY,
     _CLUSTER + "LocateKeys": READERS,
     _CLUSTER + "MoveShard": OPERATORS,
     _CLUSTER + "SplitShard": OPERATORS,

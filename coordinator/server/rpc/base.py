@@ -13,6 +13,8 @@ from coordinator.server.leader import LeaderDriver
 from coordinator.server.rpc.call_limits import AdmissionControl
 from coordinator.server.rpc.context import MasterContext
 from coordinator.server.rpc.forward import Forwarder, MasterChannels
+from coordinator.server.rpc.shard_feed import ShardFeed
+from coordinator.server.rpc.shard_listing import ShardListing
 from coordinator.server.telemetry.event_log import EventLog
 
 
@@ -25,6 +27,8 @@ class ClusterParts:
     forwarder: Forwarder
     channels: MasterChannels
     event_log: EventLog
+    shard_listing: ShardListing
+    shard_feed: ShardFeed
     discovery: Discovery
     admission: AdmissionControl
 

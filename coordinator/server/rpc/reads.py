@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator
 from dataclasses import replace
 
 from coordinator.api.v1 import cluster_pb2, session_pb2
@@ -16,7 +15,6 @@ from coordinator.common.config.loader import shared_digest
 from coordinator.common.config.settings import MasterSettings
 from coordinator.common.model import Node, Shard, key_hash
 from coordinator.common.model.codec import (
-    event_to_proto,
     move_to_proto,
     node_to_proto,
     settings_to_proto,
@@ -39,7 +37,7 @@ from coordinator.core.serving import Call, server_parts
 from coordinator.features.policy.machine import stored_policy
 from coordinator.features.policy.model import Policy
 from coordinator.server.rpc.base import ClusterParts, not_found, planned_move_to_proto, progress_to_proto
-from coordinator.server.rpc.shard_listing import ShardListing
+from coordinator.server.rpc.shard_listing import master_addresses, worker_addresses
 from coordinator.server.telemetry.status import StatusInputs, fill_status
 
 KEYS_MAX = 10_000
@@ -58,7 +56,6 @@ class ClusterReads:
         self._digested_scaling = parts.master.config.scaling
         self._mapped_next_id = 0
         self._shard_map = ShardMap(())
-        self._listing = ShardListing(parts.master.budget)
 
     # The cluster and its masters
 
@@ -281,12 +278,11 @@ class ClusterReads:
             async for some in self._master.budget.slices(sorted(shards, key=lambda shard: shard.lo)):
                 response.shards.extend(map(shard_to_proto, some))
         else:
-            response = await self._listing.response(state.shards)
+            response = await self._parts.shard_listing.response(state.shards)
         response.generation = state.index
         if request.with_addresses:
-            holders = (node for node in state.nodes.values() if not node.is_stateless or shards_naming(state, node.id))
-            response.addresses.update({node.id: node.grpc_address for node in holders})
-            response.masters.extend(member.grpc_address for member in state.members)
+            response.addresses.update(worker_addresses(state))
+            response.masters.extend(master_addresses(state))
         control = self._parts.driver.control
         if request.with_stats and control is not None:
             async for some in self._master.budget.slices(sorted(shards, key=lambda shard: shard.lo)):
@@ -390,24 +386,6 @@ class ClusterReads:
             found = (control.progress(move) for move in moves)
             response.progress.extend(progress_to_proto(progress) for progress in found if progress is not None)
         return response
-
-    # Event log
-
-    async def StreamEvents(
-        self, request: cluster_pb2.StreamEventsRequest, context: Call
-    ) -> AsyncIterator[cluster_pb2.StreamEventsResponse]:
-        await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
-        batches = self._parts.event_log.read(
-            request.from_sequence,
-            request.latest,
-            request.follow,
-            request.kind,
-            continues=request.continues,
-            since_ms=request.since_unix_ms,
-            until_ms=request.until_unix_ms,
-        )
-        async for records in batches:
-            yield cluster_pb2.StreamEventsResponse(events=[event_to_proto(record) for record in records])
 
 
 def _may_see_user_ids(context: Call) -> bool:

@@ -11,6 +11,19 @@ from coordinator.api.v1 import cluster_pb2
 from coordinator.common.model import Shard
 from coordinator.common.model.codec import shard_to_proto
 from coordinator.common.runtime.loop_budget import LoopBudget
+from coordinator.core.machine.shard_index import shards_naming
+from coordinator.core.machine.state import State
+
+
+def worker_addresses(state: State) -> dict[str, str]:
+    """Return the gRPC address of each worker that can hold shards, by id."""
+    holders = (node for node in state.nodes.values() if not node.is_stateless or shards_naming(state, node.id))
+    return {node.id: node.grpc_address for node in holders}
+
+
+def master_addresses(state: State) -> list[str]:
+    """Return the masters' gRPC addresses; empty while they are the configured ones."""
+    return [member.grpc_address for member in state.members]
 
 
 class ShardListing:

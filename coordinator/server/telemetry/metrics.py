@@ -26,7 +26,7 @@ from coordinator.server.telemetry.status import is_under_replicated
 
 CALL_SECONDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """Call latency buckets, in seconds. A commit on a single host is near the low end."""
-STREAMS = frozenset({"Open", "Backup", "StreamEvents", "Watch", "ServerReflectionInfo"})
+STREAMS = frozenset({"Open", "Backup", "StreamEvents", "WatchShards", "Watch", "ServerReflectionInfo"})
 """Streaming methods, whose duration depends on the caller and is not recorded."""
 
 

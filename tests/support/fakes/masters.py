@@ -26,13 +26,14 @@ class ScriptedMaster(grpc.GenericRpcHandler):
         self.script = script
         self.requests: list[Any] = []
         self.address = ""
+        self.unimplemented: set[str] = set()
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
         method = str(handler_call_details.method).rpartition("/")[2]
         request_type = getattr(cluster_pb2, f"{method}Request", None)
-        if request_type is None:
+        if request_type is None or method in self.unimplemented:
             return None
-        if method == "StreamEvents":
+        if method in ("StreamEvents", "WatchShards"):
             return grpc.unary_stream_rpc_method_handler(
                 self._stream,
                 request_deserializer=request_type.FromString,
@@ -58,6 +59,8 @@ class ScriptedMaster(grpc.GenericRpcHandler):
     async def _stream(self, request: Any, context: Any) -> AsyncIterator[Any]:
         self.requests.append(request)
         for answer in self.script(request):
+            if answer is None:
+                await asyncio.Event().wait()
             if isinstance(answer, Exception):
                 raise answer
             yield answer

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Iterator
 
 import pytest
 
@@ -231,17 +230,13 @@ async def test_idle_event_log_stream_survives_infrequent_failures(monkeypatch: p
     real_time = loop.time
     monkeypatch.setattr(loop, "time", lambda: real_time() + 3_600 * hours[0])
 
-    def script(request: cluster_pb2.StreamEventsRequest) -> Iterator[object]:
-        yield _events()
-        if len(master.requests) == 4:
-            yield _events(7)
-        hours[0] += 1
-        yield NoLeader("stopping")
-
+    script = in_turn(*([_events(sequence), NoLeader("stopping")] for sequence in range(1, 5)))
     async with masters(script) as (master,):
         async with AsyncClusterClient([master.address]) as client:
             stream = client.events(follow=True)
-            assert (await anext(stream)).sequence == 7
+            for sequence in range(1, 5):
+                assert (await anext(stream)).sequence == sequence
+                hours[0] += 1
             await stream.aclose()
 
 

@@ -13,6 +13,7 @@ from coordinator.common.model import LogRecord, WallMs
 from coordinator.common.model.errors import InvalidRequest, Overloaded
 from coordinator.core.machine.state import State
 from coordinator.core.raft.node import RaftNode
+from coordinator.server.rpc.stream_waiter import StreamWaiter
 from coordinator.server.telemetry.event_log import EventLog
 
 
@@ -22,11 +23,15 @@ def kept(first: int, last: int) -> State:
     return State(events=Map(records), next_event_sequence=last + 1)
 
 
+def log_of(state: State) -> EventLog:
+    raft = cast(RaftNode, SimpleNamespace(state=state, on_transition=lambda callback: None))
+    return EventLog(raft, StreamWaiter("m1", raft, asyncio.Event()))
+
+
 async def told(state: State, from_sequence: int, *, continues: bool = False) -> list[list[int]]:
     """Return the sequence numbers in each batch of a read without follow."""
-    raft = cast(RaftNode, SimpleNamespace(state=state, on_transition=lambda callback: None))
-    batches = EventLog(raft, asyncio.Event()).read(from_sequence, 0, False, "", continues=continues)
-    return [[record.sequence for record in batch] async for batch in batches]
+    batches = log_of(state).read(from_sequence, 0, False, "", continues=continues)
+    return [[record.sequence for record in batch.records] async for batch in batches]
 
 
 async def test_first_batch_is_sent_even_if_empty() -> None:
@@ -45,10 +50,10 @@ async def test_pruned_events_fail_only_a_resuming_reader() -> None:
 
 async def test_a_period_is_applied_before_the_count() -> None:
     """A start without a count gives all events of the period."""
-    log = EventLog(cast(RaftNode, SimpleNamespace(state=kept(1, 900), on_transition=id)), asyncio.Event())
+    log = log_of(kept(1, 900))
 
     async def read(latest: int, follow: bool = False, **period: Any) -> list[int]:
-        return [each.sequence async for batch in log.read(0, latest, follow, "", **period) for each in batch]
+        return [each.sequence async for batch in log.read(0, latest, follow, "", **period) for each in batch.records]
 
     assert await read(2, until_ms=50) == [49, 50]
     assert await read(0, since_ms=10, until_ms=700) == list(range(10, 701))

@@ -244,6 +244,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
     changes |= {"DeleteDefinitions", "AddMaster", "RemoveMaster", "RotateSecretsKey", "ReencryptSecrets"}
     changes |= {"ResetQuotaBalance"}
     for_instances = {"GetStatus", "ListNodes", "ListShards", "CallBatch", "GetAccessPolicy", "RenewCertificate"}
+    for_instances |= {"WatchShards"}
     for_instances |= {"GetWorkerConfig", "GetCatalog", "RegisterApp", "Attach", "SyncTokens", "GetQuotaPolicy"}
     for_instances |= {"Write", "Read", "Scan", "Execute", "Pipeline", "ApplyQuota", "GetPeerAddress"}
     for method in authorization.allowed_roles():
