@@ -247,6 +247,8 @@ class ApplyJobsResponse(Record, proto="cron.ApplyJobsResponse"):
     """Pruned jobs."""
     changes: Sequence[JobFieldChange] = field(default_factory=list)
     """Field-level changes of the created and changed jobs."""
+    warnings: Sequence[str] = field(default_factory=list)
+    """What the cluster still lacks for these jobs, such as a matching worker."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -714,7 +716,7 @@ class CronJobSpec(Record, proto="types.CronJobSpec"):
     slot. Time spent waiting for an earlier launch (QUEUE, CANCEL_PREVIOUS) or in a catch-up queue does not
     count."""
     retry: RetryPolicy = ""
-    """When a launch may be tried again."""
+    """When a launch may be tried again. ApplyJobs defaults it to NEVER, or to ON_LOST for a job with `task`."""
     attempts_max: int = 0
     """Maximum number of attempts per scheduled time."""
     description: str = ""
@@ -754,6 +756,10 @@ class CronJobSpec(Record, proto="types.CronJobSpec"):
     """The user whose state the task sees."""
     fan_out: bool = False
     """Run `task` for each user who has enabled it as a loop."""
+    every_machine: bool = False
+    """Run on every machine that has a matching worker, as the jobs ID@MACHINE. Needs cluster version 3."""
+    alert_channel: str = ""
+    """The alert channel for this job's failures; empty for those of the rule. Needs cluster version 3."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1338,7 +1344,7 @@ class Alert(Record, proto="alert_types.Alert"):
     rule: str = ""
     """The rule's name."""
     subject: str = ""
-    """"cluster", "pool/NAME" or "node/ID"."""
+    """"cluster", "pool/NAME", "node/ID" or "job/ID"."""
     condition: str = ""
     """The condition that started the wait."""
     since_unix_ms: int = 0
@@ -1584,6 +1590,12 @@ class CronJob(Record, proto="types.CronJob"):
     """How far its times were decided before the clock was set back; 0 if that has never moved its watermark."""
     rewinds: int = 0
     """How often its watermark has been moved back."""
+    job_set: str = ""
+    """The set that it was applied with; empty for the set "default"."""
+    parent: str = ""
+    """For one machine's copy of a job with `every_machine`: that job's id."""
+    machine: str = ""
+    """For such a copy: the machine on which it runs."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -51,6 +51,8 @@ def runs_on(client: ClusterClient, node_id: str) -> list[ActiveRun]:
     """Fetch a worker's runs from the masters, oldest first."""
     found = []
     for view in client.cron.list().jobs:
+        if view.job.spec.every_machine:  # Its copies are listed too.
+            continue
         if not view.running:
             continue
         spec = job_spec_from_proto(to_proto(view.job.spec))
@@ -130,7 +132,7 @@ class DrainMonitor:
             return text
         if len(self._job_ids) != view.jobs:
             jobs = [each.job for each in self._client.cron.list().jobs]
-            self._job_ids = sorted(job.spec.id for job in jobs if job.owner == self._node_id)
+            self._job_ids = sorted(job.spec.id for job in jobs if job.owner == self._node_id and not job.machine)
         return f"{text}; waiting for another owner of {format_names(self._job_ids)}" if self._job_ids else text
 
     def _runs_text(self) -> str:

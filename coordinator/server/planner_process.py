@@ -101,7 +101,9 @@ class PlannerProcess:
     ) -> T:
         changes = {name: _changes(self._sent.get(name, Map()), rows) for name, rows in maps.items()}
         self._sent |= maps
-        base = State(state.cluster_id, state.index, state.time_ms, state.settings)
+        base = State(
+            state.cluster_id, state.index, state.time_ms, state.settings, cluster_version=state.cluster_version
+        )
         try:
             result: T = self._exchange(_Request(function, arguments, base, changes))
         except (OSError, EOFError, pickle.UnpicklingError) as error:

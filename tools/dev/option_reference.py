@@ -174,6 +174,8 @@ def _render_table(cls: Any, path: str, defaults: Any = None, is_array: bool = Fa
 
 
 def _describe_default(option: Option, value: Any) -> str:
+    if option.default_from:
+        return f"depends on `{option.default_from.field}`"
     if value is dataclasses.MISSING:
         return "required"
     return "unset" if value is None else f"`{_format(option.dump(value))}`"

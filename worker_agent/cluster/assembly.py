@@ -27,6 +27,7 @@ from coordinator.common.tls.certificates import Role
 from coordinator.features.auth.access.guard import Guard
 from coordinator.features.auth.keys.grants import Grants
 from worker_agent.cluster.context import ASSIGNMENT_FILE, WorkerContext
+from worker_agent.cluster.labels import job_labels
 from worker_agent.cluster.registration import Registrar
 from worker_agent.cluster.session.driver import HeartbeatObserver, SessionDriver
 from worker_agent.cluster.session.empty_hosts import NoLaunches, NoShards
@@ -173,7 +174,7 @@ def _describe_node(context: WorkerContext) -> Node:
         weight=settings.weight,
         version=build_version(),
         incarnation=secrets.token_hex(8),
-        labels=dict(settings.labels),
+        labels=dict(settings.labels) if settings.stateless else job_labels(settings),
         min_in_sync=context.config.state.min_in_sync,
         is_stateless=settings.stateless,
     )

@@ -95,7 +95,7 @@ class Alert(_message.Message):
     rule: _builtins.str
     """The rule's name."""
     subject: _builtins.str
-    """"cluster", "pool/NAME" or "node/ID"."""
+    """"cluster", "pool/NAME", "node/ID" or "job/ID"."""
     condition: _builtins.str
     """The condition that started the wait."""
     since_unix_ms: _builtins.int

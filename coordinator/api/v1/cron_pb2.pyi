@@ -109,7 +109,7 @@ class ListJobsRequest(_message.Message):
     consistency: _cluster_pb2.Consistency.ValueType
     """Read consistency."""
     job_id: _builtins.str
-    """Only this job; empty for all."""
+    """Only this job, and its copies if it runs on every machine; empty for all."""
     next: _builtins.int
     """Number of upcoming times per job; 0 means 1."""
     def __init__(
@@ -165,12 +165,17 @@ class ApplyJobsRequest(_message.Message):
     DRY_RUN_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     PRUNE_FIELD_NUMBER: _builtins.int
+    JOB_SET_FIELD_NUMBER: _builtins.int
     dry_run: _builtins.bool
     """Report the changes without applying them."""
     request_id: _builtins.str
     """Idempotency key."""
     prune: _builtins.bool
-    """Delete all other jobs that were created through the API."""
+    """Delete all other jobs of the set."""
+    job_set: _builtins.str
+    """The set that the jobs belong to; empty for "default". A job of another set is refused. Other sets need cluster
+    version 3, and an older master ignores this field, so check GetStatus first.
+    """
     @_builtins.property
     def jobs(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.CronJobSpec]:
         """The definitions; all are checked before the first is applied."""
@@ -182,10 +187,11 @@ class ApplyJobsRequest(_message.Message):
         dry_run: _builtins.bool = ...,
         request_id: _builtins.str = ...,
         prune: _builtins.bool = ...,
+        job_set: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "jobs", b"jobs", "prune", b"prune", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "job_set", b"job_set", "jobs", b"jobs", "prune", b"prune", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -236,6 +242,7 @@ class ApplyJobsResponse(_message.Message):
     UNCHANGED_FIELD_NUMBER: _builtins.int
     DELETED_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def created(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Created jobs."""
@@ -256,6 +263,10 @@ class ApplyJobsResponse(_message.Message):
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobFieldChange]:
         """Field-level changes of the created and changed jobs."""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What the cluster still lacks for these jobs, such as a matching worker."""
+
     def __init__(
         self,
         *,
@@ -264,10 +275,11 @@ class ApplyJobsResponse(_message.Message):
         unchanged: _abc.Iterable[_builtins.str] | None = ...,
         deleted: _abc.Iterable[_builtins.str] | None = ...,
         changes: _abc.Iterable[Global___JobFieldChange] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "changes", b"changes", "created", b"created", "deleted", b"deleted", "unchanged", b"unchanged"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "changes", b"changes", "created", b"created", "deleted", b"deleted", "unchanged", b"unchanged", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -155,6 +155,8 @@ class Snapshot(_message.Message):
     ALERT_GROUPS_FIELD_NUMBER: _builtins.int
     SILENCES_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    MACHINE_JOBS_FIELD_NUMBER: _builtins.int
+    DELETED_JOBS_FIELD_NUMBER: _builtins.int
     format_version: _builtins.int
     """Snapshot format version, currently 1."""
     cluster_id: _builtins.str
@@ -309,6 +311,14 @@ class Snapshot(_message.Message):
     def members(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Member]:
         """The masters; empty until they first change."""
 
+    @_builtins.property
+    def machine_jobs(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.CronJob]:
+        """The definitions of the cron jobs that run on every machine. Their copies are in `jobs`."""
+
+    @_builtins.property
+    def deleted_jobs(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.CronJob]:
+        """Deleted cron jobs whose runs have not ended."""
+
     def __init__(
         self,
         *,
@@ -355,10 +365,12 @@ class Snapshot(_message.Message):
         alert_groups: _abc.Iterable[_alert_types_pb2.AlertGroup] | None = ...,
         silences: _abc.Iterable[_alert_types_pb2.Silence] | None = ...,
         members: _abc.Iterable[_types_pb2.Member] | None = ...,
+        machine_jobs: _abc.Iterable[_types_pb2.CronJob] | None = ...,
+        deleted_jobs: _abc.Iterable[_types_pb2.CronJob] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alert_groups", b"alert_groups", "alert_rules", b"alert_rules", "alerts", b"alerts", "app_instances", b"app_instances", "applied_policy", b"applied_policy", "bottlenecks", b"bottlenecks", "cluster_id", b"cluster_id", "cluster_keys", b"cluster_keys", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "enrolments", b"enrolments", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "join_tokens", b"join_tokens", "launches", b"launches", "lossy_recoveries", b"lossy_recoveries", "managed_instances", b"managed_instances", "managed_pools", b"managed_pools", "masters", b"masters", "members", b"members", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "quota_rules", b"quota_rules", "release_histories", b"release_histories", "remediations", b"remediations", "results", b"results", "revocations", b"revocations", "settings", b"settings", "shard_scale", b"shard_scale", "shards", b"shards", "silences", b"silences", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens", "trust_bundles", b"trust_bundles"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alert_groups", b"alert_groups", "alert_rules", b"alert_rules", "alerts", b"alerts", "app_instances", b"app_instances", "applied_policy", b"applied_policy", "bottlenecks", b"bottlenecks", "cluster_id", b"cluster_id", "cluster_keys", b"cluster_keys", "cluster_version", b"cluster_version", "deleted_jobs", b"deleted_jobs", "ended_moves", b"ended_moves", "enrolments", b"enrolments", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "join_tokens", b"join_tokens", "launches", b"launches", "lossy_recoveries", b"lossy_recoveries", "machine_jobs", b"machine_jobs", "managed_instances", b"managed_instances", "managed_pools", b"managed_pools", "masters", b"masters", "members", b"members", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "quota_rules", b"quota_rules", "release_histories", b"release_histories", "remediations", b"remediations", "results", b"results", "revocations", b"revocations", "settings", b"settings", "shard_scale", b"shard_scale", "shards", b"shards", "silences", b"silences", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens", "trust_bundles", b"trust_bundles"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -787,6 +787,8 @@ class CronJobSpec(_message.Message):
     TASK_ARGUMENTS_FIELD_NUMBER: _builtins.int
     TASK_USER_FIELD_NUMBER: _builtins.int
     FAN_OUT_FIELD_NUMBER: _builtins.int
+    EVERY_MACHINE_FIELD_NUMBER: _builtins.int
+    ALERT_CHANNEL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique name, for example "loop_01"."""
     schedule: _builtins.str
@@ -814,7 +816,7 @@ class CronJobSpec(_message.Message):
     Time spent waiting for an earlier launch (QUEUE, CANCEL_PREVIOUS) or in a catch-up queue does not count.
     """
     retry: Global___RetryPolicy.ValueType
-    """When a launch may be tried again."""
+    """When a launch may be tried again. ApplyJobs defaults it to NEVER, or to ON_LOST for a job with `task`."""
     attempts_max: _builtins.int
     """Maximum number of attempts per scheduled time."""
     description: _builtins.str
@@ -847,6 +849,10 @@ class CronJobSpec(_message.Message):
     """The user whose state the task sees."""
     fan_out: _builtins.bool
     """Run `task` for each user who has enabled it as a loop."""
+    every_machine: _builtins.bool
+    """Run on every machine that has a matching worker, as the jobs ID@MACHINE. Needs cluster version 3."""
+    alert_channel: _builtins.str
+    """The alert channel for this job's failures; empty for those of the rule. Needs cluster version 3."""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Program and arguments to run; exclusive with `python`."""
@@ -902,10 +908,12 @@ class CronJobSpec(_message.Message):
         task_arguments: _builtins.str = ...,
         task_user: _builtins.str = ...,
         fan_out: _builtins.bool = ...,
+        every_machine: _builtins.bool = ...,
+        alert_channel: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts_max", b"attempts_max", "catch_up", b"catch_up", "catch_up_limit", b"catch_up_limit", "catch_up_window_s", b"catch_up_window_s", "command", b"command", "cpu_s_max", b"cpu_s_max", "description", b"description", "environment", b"environment", "fan_out", b"fan_out", "id", b"id", "jitter_s", b"jitter_s", "memory_bytes_max", b"memory_bytes_max", "open_files_max", b"open_files_max", "overlap", b"overlap", "overlap_limit", b"overlap_limit", "priority_class", b"priority_class", "python", b"python", "required_labels", b"required_labels", "retry", b"retry", "retry_backoff_s", b"retry_backoff_s", "retry_backoff_s_max", b"retry_backoff_s_max", "schedule", b"schedule", "secret_files", b"secret_files", "secret_variables", b"secret_variables", "start_deadline_s", b"start_deadline_s", "task", b"task", "task_arguments", b"task_arguments", "task_user", b"task_user", "time_zone", b"time_zone", "timeout_s", b"timeout_s", "user", b"user", "working_directory", b"working_directory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alert_channel", b"alert_channel", "attempts_max", b"attempts_max", "catch_up", b"catch_up", "catch_up_limit", b"catch_up_limit", "catch_up_window_s", b"catch_up_window_s", "command", b"command", "cpu_s_max", b"cpu_s_max", "description", b"description", "environment", b"environment", "every_machine", b"every_machine", "fan_out", b"fan_out", "id", b"id", "jitter_s", b"jitter_s", "memory_bytes_max", b"memory_bytes_max", "open_files_max", b"open_files_max", "overlap", b"overlap", "overlap_limit", b"overlap_limit", "priority_class", b"priority_class", "python", b"python", "required_labels", b"required_labels", "retry", b"retry", "retry_backoff_s", b"retry_backoff_s", "retry_backoff_s_max", b"retry_backoff_s_max", "schedule", b"schedule", "secret_files", b"secret_files", "secret_variables", b"secret_variables", "start_deadline_s", b"start_deadline_s", "task", b"task", "task_arguments", b"task_arguments", "task_user", b"task_user", "time_zone", b"time_zone", "timeout_s", b"timeout_s", "user", b"user", "working_directory", b"working_directory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -929,6 +937,9 @@ class CronJob(_message.Message):
     SKIPPED_INTERVALS_FIELD_NUMBER: _builtins.int
     REACHED_UNIX_MS_FIELD_NUMBER: _builtins.int
     REWINDS_FIELD_NUMBER: _builtins.int
+    JOB_SET_FIELD_NUMBER: _builtins.int
+    PARENT_FIELD_NUMBER: _builtins.int
+    MACHINE_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     """Worker that launches it; empty while no worker can."""
     paused: _builtins.bool
@@ -947,6 +958,12 @@ class CronJob(_message.Message):
     """How far its times were decided before the clock was set back; 0 if that has never moved its watermark."""
     rewinds: _builtins.int
     """How often its watermark has been moved back."""
+    job_set: _builtins.str
+    """The set that it was applied with; empty for the set "default"."""
+    parent: _builtins.str
+    """For one machine's copy of a job with `every_machine`: that job's id."""
+    machine: _builtins.str
+    """For such a copy: the machine on which it runs."""
     @_builtins.property
     def spec(self) -> Global___CronJobSpec:
         """The definition."""
@@ -974,10 +991,13 @@ class CronJob(_message.Message):
         skipped_intervals: _abc.Iterable[Global___SkippedInterval] | None = ...,
         reached_unix_ms: _builtins.int = ...,
         rewinds: _builtins.int = ...,
+        job_set: _builtins.str = ...,
+        parent: _builtins.str = ...,
+        machine: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_unix_ms", b"created_unix_ms", "decided_until_unix_ms", b"decided_until_unix_ms", "generation", b"generation", "owner", b"owner", "paused", b"paused", "reached_unix_ms", b"reached_unix_ms", "rewinds", b"rewinds", "skipped_intervals", b"skipped_intervals", "source", b"source", "spec", b"spec", "standbys", b"standbys", "updated_unix_ms", b"updated_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_unix_ms", b"created_unix_ms", "decided_until_unix_ms", b"decided_until_unix_ms", "generation", b"generation", "job_set", b"job_set", "machine", b"machine", "owner", b"owner", "parent", b"parent", "paused", b"paused", "reached_unix_ms", b"reached_unix_ms", "rewinds", b"rewinds", "skipped_intervals", b"skipped_intervals", "source", b"source", "spec", b"spec", "standbys", b"standbys", "updated_unix_ms", b"updated_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,7 +20,7 @@ from coordinator.core.control.proposals import Proposals
 from coordinator.core.machine.state import Change, State
 from coordinator.features.cron.codec import declared_job, job_spec_to_proto
 from coordinator.features.cron.config_jobs import PROPOSALS_MAX
-from coordinator.features.cron.machine.tables import JOBS, JobChanged
+from coordinator.features.cron.machine.tables import JobChanged, definitions
 from coordinator.fleet.tasks.catalog import TASKS, CatalogChanged
 
 
@@ -66,7 +66,7 @@ def _changes_definition(change: Change) -> bool:
 
 def _differences(state: State) -> dict[str, CronJobSpec | None]:
     """Return the job changes that the task catalog requires, by job id: the definition to apply, or None to delete."""
-    jobs = JOBS.of(state)
+    jobs = definitions(state)
     present = {job.id: job.spec for job in jobs.values() if job.source == APP_SOURCE}
     operators_jobs = [job for job in jobs.values() if job.source != APP_SOURCE]
     taken = {job.id for job in operators_jobs} | {job.spec.task for job in operators_jobs if job.spec.fan_out}

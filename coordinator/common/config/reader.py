@@ -66,6 +66,8 @@ class Reader:
         values: Table = {}
         for option in options:
             path, value = (*parent, option.key), getattr(base, option.name, option.default)
+            if option.default_from:
+                value = option.default_from.function(values[option.default_from.field])
             if option.table_class and not option.is_array:
                 value = self.read_table(option.table_class, table.get(option.key, {}), path, value)
             elif option.key in table and option.table_class:

@@ -7,7 +7,7 @@ from functools import cache
 from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
 
 from coordinator.common.config.toml import KeyPath, format_key, format_value
-from coordinator.common.model.options import Alias, Compare, Inherits, StringMap, TableName
+from coordinator.common.model.options import Alias, Compare, DefaultFrom, Inherits, StringMap, TableName
 
 Table = dict[str, Any]
 
@@ -27,6 +27,7 @@ class Option:
         self.table_class: Any = element if dataclasses.is_dataclass(element) else None
         self.inherits = next((inherits.field for inherits in self.find(Inherits)), "")
         self.comparisons = self.find(Compare)
+        self.default_from = next(iter(self.find(DefaultFrom)), None)
         self.choices: Mapping[str, object] = {}
         if get_origin(self.type) is Literal:
             self.choices = {choice: choice for choice in get_args(self.type)}
@@ -74,6 +75,8 @@ def to_table(settings: Any, base: Any = None, complete: bool = False, omit_secre
     table: Table = {}
     for option in list_options(settings.__class__):
         value, default = getattr(settings, option.name), getattr(base, option.name, option.default)
+        if option.default_from:
+            default = option.default_from.function(getattr(settings, option.default_from.field))
         if value is None or (value == default and not complete) or (option.is_secret and value in omit_secrets):
             continue
         if not option.table_class:

@@ -317,7 +317,10 @@ class WorkerSettings:
     gateway_origins: Annotated[tuple[str, ...], ORIGIN] = ()
     """Origins whose pages may call the gateway from a browser (CORS), such as ["https://app.example.com"]."""
     labels: StringMap = ()
-    """Labels that jobs can require, such as { disk = "nvme" }."""
+    """Labels that jobs can require, such as { disk = "nvme" }. "hostname" defaults to this machine's name."""
+    allow_root_jobs: bool = False
+    """Take cron jobs with user = "root", and run them unconfined. The worker must run as root. Whoever may apply a job
+    then controls this machine."""
     stateless: bool = False
     """Only run tasks. The worker gets no shards or cron jobs, so starting and stopping it moves no data."""
     launches_max: Annotated[int, Range(1, 10_000)] = 32

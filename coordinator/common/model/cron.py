@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import socket
 from dataclasses import dataclass, field
 from typing import Annotated
 
@@ -16,6 +17,7 @@ from coordinator.common.model.options import (
     OPTIONAL_NAME,
     Alias,
     Compare,
+    DefaultFrom,
     Range,
     StringMap,
 )
@@ -26,12 +28,25 @@ CONFIG_SOURCE = "config"
 """The value of `CronJob.source` for a job in cluster.toml."""
 APP_SOURCE = "app"
 """The value of `CronJob.source` for a job that an app declares with `@app.task(loop=...)`."""
+DEFAULT_SET = "default"
+"""The set of a job that names none. It is stored as an empty string."""
+HOST_LABEL = "hostname"
+"""A label that every shard worker has, so that a job can stay on one server."""
+ROOT_LABEL = "root_jobs"
+"""A label of the workers that may run a job with root's privileges. Its value is ROOT_ALLOWED."""
+ROOT_ALLOWED = "allowed"
+ROOT_USER = "root"
 PRIORITY_CLASSES = {"high": 3, "medium": 4, "low": 5} | {f"p{number}": number for number in range(7)}
 
 REDACTED = "<redacted>"
 """Replaces the values of a job's environment in API responses. Invariant: never stored as a value."""
 COMMIT_AHEAD_MS = 500
 """A launch is dispatched this long before it is due, so that it starts on time without a leader."""
+
+
+def local_hostname() -> str:
+    """Return this machine's value for HOST_LABEL."""
+    return socket.gethostname()
 
 
 class OverlapPolicy(enum.Enum):
@@ -57,6 +72,11 @@ class RetryPolicy(enum.Enum):
     NEVER = 1
     ON_LOST = 2
     ON_FAILURE = 3
+
+
+def default_retry(task: str) -> RetryPolicy:
+    """Return the policy of a job whose author has chosen none. Only a task has a journal that makes a repeat safe."""
+    return RetryPolicy.ON_LOST if task else RetryPolicy.NEVER
 
 
 class LaunchState(enum.Enum):
@@ -126,9 +146,10 @@ class CronJobSpec:
     timeout_s: Annotated[float, Range(0.1, 30 * DAY_S)] = 300.0
     """Stop a run that takes longer."""
     working_directory: Annotated[str, NO_NUL] = ""
-    """Working directory, absolute or relative to the worker's."""
+    """Working directory, absolute or relative to the worker's. "~" is the home of the job's user."""
     user: Annotated[str, NO_NUL] = ""
-    """Operating system user to run as; empty for the worker's own. Switching requires a worker running as root."""
+    """Operating system user to run as; empty for the worker's own. Switching requires a worker running as root.
+    "root" gets root's privileges, and needs a worker with allow_root_jobs."""
     memory_bytes_max: Annotated[int, Range(0, 1 << 44)] = 0
     """Memory limit per process; 0 for none."""
     cpu_s_max: Annotated[float, Range(0, 30 * DAY_S)] = 0.0
@@ -136,7 +157,9 @@ class CronJobSpec:
     open_files_max: Annotated[int, Range(0, 1_048_576)] = 0
     """Open file limit per process; 0 for none."""
     required_labels: StringMap = ()
-    """Labels that a worker needs to own, back up or run the job."""
+    """Labels that a worker needs to own, back up or run the job. { hostname = "web1" } keeps it on one server."""
+    every_machine: bool = False
+    """Run on every machine that has a matching worker. Each gets a job ID@MACHINE, with its own history."""
     jitter_s: Annotated[float, Range(0, DAY_S)] = 0.0
     """Upper limit of a fixed start delay derived from the job id. It spreads out jobs that share a schedule."""
     overlap: OverlapPolicy = OverlapPolicy.SKIP
@@ -151,8 +174,9 @@ class CronJobSpec:
     """Most launches that "all" makes."""
     start_deadline_s: Annotated[float, Range(0.1, 30 * DAY_S)] = 60.0
     """How late a launch may start. Waiting for an earlier run or in a catch-up queue does not count."""
-    retry: RetryPolicy = RetryPolicy.ON_LOST
-    """"on_lost" retries when the worker is lost or shut down; "on_failure" also retries failures and timeouts. With
+    retry: Annotated[RetryPolicy, DefaultFrom("task", default_retry)] = RetryPolicy.ON_LOST
+    """The default is "never" for a command or a function, and "on_lost" for a task.
+    "on_lost" retries when the worker is lost or shut down; "on_failure" also retries failures and timeouts. With
     "never", a launch starts at most once, and a run goes on while its worker is cut off from the masters."""
     attempts_max: Annotated[int, Range(1, 100)] = 3
     """Total attempts per scheduled time."""
@@ -161,6 +185,8 @@ class CronJobSpec:
     once."""
     retry_backoff_s_max: Annotated[float, Range(0.01, DAY_S), Compare("at least", "retry_backoff_s")] = 300.0
     """Longest delay between attempts."""
+    alert_channel: Annotated[str, OPTIONAL_NAME] = ""
+    """The [alerts.channels.NAME] that hears of this job's failures, instead of the channels of cron_jobs_failing."""
     description: str = ""
     """Free-form description."""
 
@@ -209,6 +235,9 @@ class CronJob:
 
     It is used to give a new launch key to a scheduled time that recurs.
     """
+    job_set: str = ""
+    parent: str = ""
+    machine: str = ""
 
     @property
     def id(self) -> str:

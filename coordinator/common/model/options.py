@@ -91,6 +91,14 @@ DIRECTORY = matches(r"\s*[^\s\0][^\0]*", "is not a directory; use a non-empty pa
 NO_NUL = matches(r"[^\0]*", "contains a NUL character; remove it")
 
 
+@dataclass(frozen=True, slots=True)
+class DefaultFrom:
+    """In a file, the option's default depends on an earlier field of its table."""
+
+    field: str
+    function: Callable[[Any], object]
+
+
 def check_id(value: str) -> str | None:
     """Return advice if `value` is not a valid master, worker or job id, else None."""
     return None if re.fullmatch(_ID, value) else _ID_ADVICE

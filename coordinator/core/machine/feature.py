@@ -30,6 +30,8 @@ class MachinePart:
     indexes: Sequence[Index[Any, Any]] = ()
     on_settings_changed: Callable[[Draft, ClusterSettings], None] = lambda draft, before: None
     """Hook called with the draft and the old settings when a command sets the cluster settings. May raise Refused."""
+    on_nodes_changed: Callable[[Draft], None] = lambda draft: None
+    """Hook called at the end of a command that has changed a worker's record."""
     on_node_removed: Callable[[Draft, str], None] = lambda draft, node_id: None
     """Hook called with the draft and the worker's id, in the command that deletes a worker."""
     manages_node: Callable[[Draft, str], bool] = lambda draft, node_id: False

@@ -257,7 +257,11 @@ def _run(draft: Draft, command: command_pb2.Command) -> None:
     version, handler = known
     if version > draft.cluster_version:
         raise _version_refusal(operation or "", version, draft.cluster_version)
+    nodes_before = draft.nodes
     handler(draft, getattr(command, operation or ""))
+    if draft.nodes is not nodes_before:
+        for part in machine_parts():
+            part.on_nodes_changed(draft)
     if draft.settings.replicas_max:
         follow_workers(draft)
 

@@ -7,14 +7,16 @@ from contextlib import aclosing
 
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
-from coordinator.api.v1 import cron_pb2
+from coordinator.api.v1 import cluster_pb2, cron_pb2
 from coordinator.api.v1.cron_pb2_grpc import CronServiceStub
+from coordinator.common.model.cron import DEFAULT_SET
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.rpc.admin import AsyncNodesClient
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace, encode_record
 from coordinator.common.rpc.masters import consistency, new_request_id
 from coordinator.features.cron import output_reader
+from coordinator.features.cron.codec import needs_version_3
 
 
 class AsyncCronClient(Namespace):
@@ -36,6 +38,7 @@ class AsyncCronClient(Namespace):
         self,
         jobs: Iterable[records.CronJobSpec],
         *,
+        job_set: str = DEFAULT_SET,
         dry_run: bool = False,
         prune: bool = False,
         request_id: str = "",
@@ -43,13 +46,14 @@ class AsyncCronClient(Namespace):
         """Create or replace jobs, and return the changes.
 
         Args:
-            jobs: The definitions.
+            jobs: The definitions. Without `retry`, a command or a function is never repeated.
+            job_set: The set that they belong to.
             dry_run: Report what would happen, and change nothing.
-            prune: Delete all other jobs created through the API. Jobs from the configuration file are kept.
+            prune: Delete all other jobs of the set.
             request_id: Makes your own retry apply at most once. Generated if empty.
 
         Raises:
-            DefiniteError: A definition is invalid. Nothing has changed.
+            DefiniteError: A definition is invalid, or a job belongs to another set. Nothing has changed.
 
         Examples:
             ```python
@@ -60,8 +64,23 @@ class AsyncCronClient(Namespace):
         request = cron_pb2.ApplyJobsRequest(
             jobs=[*map(encode_record, jobs)], dry_run=dry_run, prune=prune, request_id=request_id or new_request_id()
         )
+        if job_set != DEFAULT_SET:
+            request.job_set = job_set
+        if any(needs_version_3(job, request.job_set) for job in request.jobs) or request.job_set:
+            await self._require_version_3()
         response = await self._masters.call(lambda link: link.stub(CronServiceStub).ApplyJobs, request)
         return from_proto(records.ApplyJobsResponse, response)
+
+    async def _require_version_3(self) -> None:
+        """Raise Refused while a master may be of an older release, which would prune every set."""
+        query = cluster_pb2.GetStatusRequest()
+        version = (await self._masters.call(lambda link: link.cluster.GetStatus, query)).cluster_version
+        if version < 3:
+            raise Refused(
+                RefusalReason.PRECONDITION,
+                f"a set, every_machine and alert_channel need cluster version 3, but the cluster is at {version}; "
+                "upgrade every master and worker (see `clusterctl status`)",
+            )
 
     async def delete(self, job_id: str, *, request_id: str = "") -> None:
         """Delete a job and its history.
@@ -189,7 +208,7 @@ class AsyncCronClient(Namespace):
         async def find_launch() -> records.Launch:
             response = await self.history(job_id=job_id, latest=10_000, since_unix_ms=scheduled_at_unix_ms)
             for launch in response.launches:
-                if launch.scheduled_at_unix_ms == scheduled_at_unix_ms:
+                if (launch.job_id, launch.scheduled_at_unix_ms) == (job_id, scheduled_at_unix_ms):
                     return launch
             raise Refused(RefusalReason.NOT_FOUND, f"{job_id} has no launch scheduled at {scheduled_at_unix_ms} ms")
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.api.v1 import types_pb2
+from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0, TASK_PRIORITY_P5, Loop, TaskDefinition, TaskPriority
 from coordinator.common.model import WallMs
 from coordinator.common.model.codec import sorted_pairs
@@ -58,7 +58,22 @@ def job_spec_to_proto(spec: CronJobSpec) -> types_pb2.CronJobSpec:
         retry_backoff_s=spec.retry_backoff_s,
         retry_backoff_s_max=spec.retry_backoff_s_max,
         description=spec.description,
+        every_machine=spec.every_machine,
+        alert_channel=spec.alert_channel,
     )
+
+
+def needs_version_3(spec: CronJobSpec | types_pb2.CronJobSpec, job_set: str = "") -> bool:
+    """Return whether a definition has a field that a master of cluster version 2 would drop."""
+    return bool(job_set or spec.every_machine or spec.alert_channel)
+
+
+def apply_command(spec: CronJobSpec, source: str, job_set: str = "") -> command_pb2.Command:
+    """Build the command that creates or replaces a job."""
+    apply = command_pb2.ApplyJob(spec=job_spec_to_proto(spec), source=source, job_set=job_set)
+    if needs_version_3(spec, job_set):
+        return command_pb2.Command(define_job=apply)
+    return command_pb2.Command(apply_job=apply)
 
 
 def declared_job(task: TaskDefinition) -> CronJobSpec:
@@ -115,6 +130,8 @@ def job_spec_from_proto(message: types_pb2.CronJobSpec) -> CronJobSpec:
         retry_backoff_s=message.retry_backoff_s or _DEFAULT_SPEC.retry_backoff_s,
         retry_backoff_s_max=message.retry_backoff_s_max or _DEFAULT_SPEC.retry_backoff_s_max,
         description=message.description,
+        every_machine=message.every_machine,
+        alert_channel=message.alert_channel,
     )
 
 
@@ -132,6 +149,9 @@ def job_to_proto(job: CronJob) -> types_pb2.CronJob:
         generation=job.generation,
         reached_unix_ms=job.reached_ms,
         rewinds=job.rewinds,
+        job_set=job.job_set,
+        parent=job.parent,
+        machine=job.machine,
         skipped_intervals=[
             types_pb2.SkippedInterval(
                 until_unix_ms=interval.until_ms,
@@ -158,6 +178,9 @@ def job_from_proto(message: types_pb2.CronJob) -> CronJob:
         generation=message.generation,
         reached_ms=WallMs(message.reached_unix_ms),
         rewinds=message.rewinds,
+        job_set=message.job_set,
+        parent=message.parent,
+        machine=message.machine,
         skipped_intervals=tuple(
             SkippedInterval(WallMs(interval.until_unix_ms), interval.schedule, interval.time_zone, interval.reason)
             for interval in message.skipped_intervals

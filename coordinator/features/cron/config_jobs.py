@@ -16,8 +16,8 @@ from coordinator.common.model.cron import CONFIG_SOURCE, CronJobSpec
 from coordinator.core.control.interface import Action, Applied, Event, ProposalEnded, Reaction, Tokens
 from coordinator.core.control.proposals import ProposalOutcome, Proposals
 from coordinator.core.machine.state import State
-from coordinator.features.cron.codec import job_spec_from_proto, job_spec_to_proto
-from coordinator.features.cron.machine.tables import JOBS
+from coordinator.features.cron.codec import apply_command, job_spec_from_proto, job_spec_to_proto, needs_version_3
+from coordinator.features.cron.machine.tables import definitions
 
 PROPOSALS_MAX = 100
 """Maximum number of job changes that are proposed concurrently.
@@ -68,8 +68,9 @@ class ConfigJobsControl:
         # A protobuf round trip gives the specs the same defaults and order that the state has.
         wanted = {spec.id: job_spec_from_proto(job_spec_to_proto(spec)) for spec in self._specs}
         todo: dict[str, CronJobSpec | None] = {}
-        for job_id in sorted({*wanted, *JOBS.of(self._state)}):
-            spec, job = wanted.get(job_id), JOBS.of(self._state).get(job_id)
+        stored = definitions(self._state)
+        for job_id in sorted({*wanted, *stored}):
+            spec, job = wanted.get(job_id), stored.get(job_id)
             applied = job.spec if job is not None and job.source == CONFIG_SOURCE else None
             if applied != spec:
                 todo[job_id] = spec
@@ -81,7 +82,8 @@ class ConfigJobsControl:
                 continue
             if spec is None:
                 command = command_pb2.Command(delete_job=command_pb2.DeleteJob(job_id=job_id))
+            elif needs_version_3(spec) and self._state.cluster_version < 3:
+                continue
             else:
-                apply = command_pb2.ApplyJob(spec=job_spec_to_proto(spec), source=CONFIG_SOURCE)
-                command = command_pb2.Command(apply_job=apply)
+                command = apply_command(spec, CONFIG_SOURCE)
             yield from self._proposals.propose(now, self._state.index, f"job/{job_id}", command)

@@ -52,8 +52,9 @@ class OwnershipControl:
     def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Track the state and the outcome of proposals."""
         if isinstance(event, Applied):
+            is_upgraded = event.state.cluster_version != self._state.cluster_version  # Selectors depend on it.
             self._state = event.state
-            if any(map(_affects_placement, event.changes)):
+            if is_upgraded or any(map(_affects_placement, event.changes)):
                 self._schedule(now)
         elif isinstance(event, ProposalEnded):
             ended = self._proposals.end(now, event)
@@ -115,7 +116,7 @@ def _worker_inputs(node: Node | None) -> tuple[object, ...] | None:
 
 
 def _job_inputs(job: CronJob | None) -> tuple[object, ...] | None:
-    return None if job is None else (job.owner, job.standbys, job.spec.required_labels)
+    return None if job is None else (job.owner, job.standbys, job.spec.required_labels, job.spec.user)
 
 
 class JobAssignments:

@@ -7,7 +7,7 @@ definition. It is chosen in advance so that a launch has somewhere to go before 
 A standby is replaced only when it is down, draining or removed; dispatch skips suspect standbys anyway. Jobs carry no
 data, so a new worker immediately receives the jobs that exceed other owners' bounds.
 
-A job's owner and standbys must have all its `required_labels`. Such a job leaves an overloaded owner only for a
+A job's owner and standbys must match its selector (job_workers.py). Such a job leaves an overloaded owner only for a
 matching worker with spare capacity.
 
 While no matching worker is eligible, assignments do not change, so a returning owner keeps its jobs. A job whose labels
@@ -26,6 +26,7 @@ from coordinator.core.placement.planner import Planner
 from coordinator.core.placement.projection import RingFactory, is_draining, ring_member
 from coordinator.core.placement.ring import Ring, name_position
 from coordinator.core.placement.shares import band_around, divide_by_weight
+from coordinator.features.cron.launches.job_workers import selector_of
 from coordinator.features.cron.machine.tables import JOBS
 
 JobAssignment = tuple[str, str, tuple[str, ...]]
@@ -42,8 +43,9 @@ class JobPlacer:
     """Computes one round of job placement."""
 
     def __init__(self, state: State, get_ring: RingFactory) -> None:
-        self._jobs = sorted(JOBS.of(state).values(), key=lambda job: (not job.spec.required_labels, job.id))
-        """All jobs in placement order. Those that require labels come first, because fewer workers can take them."""
+        self._selectors = {job.id: selector_of(state, job) for job in JOBS.of(state).values()}
+        self._jobs = sorted(JOBS.of(state).values(), key=lambda job: (not self._selectors[job.id].is_selective, job.id))
+        """All jobs in placement order. The selective ones come first, because fewer workers can take them."""
         self._by_id = {job.id: job for job in self._jobs}
         self._nodes: dict[str, Node] = dict(sorted(state.nodes.items()))
         self._members = {
@@ -51,11 +53,11 @@ class JobPlacer:
         }
         self._ring_factory = get_ring
         self._ring: Ring | None = None
-        self._labelled = {
-            required: frozenset(name for name in self._members if self._nodes[name].has_labels(required))
-            for required in {job.spec.required_labels for job in self._jobs}
+        self._matching = {
+            selector: frozenset(name for name in self._members if selector.matches(self._nodes[name]))
+            for selector in set(self._selectors.values())
         }
-        """Eligible workers for each set of required labels."""
+        """The eligible workers of each selector."""
         self._paused = state.settings.rebalance_paused
         weights = [member.weight for member in self._members.values()]
         self._owned: Counter[str] = Counter()
@@ -70,7 +72,7 @@ class JobPlacer:
 
     def _eligible(self, job: CronJob) -> frozenset[str]:
         """Return the ids of the workers that may run jobs, are not draining and have the job's required labels."""
-        return self._labelled[job.spec.required_labels]
+        return self._matching[self._selectors[job.id]]
 
     def _standbys_wanted(self, job: CronJob) -> int:
         return min(STANDBYS_PER_JOB, max(0, len(self._eligible(job)) - 1))
@@ -123,14 +125,15 @@ class JobPlacer:
         """Return whether the job needs no labels or another matching worker has spare capacity."""
         job = self._by_id[job_id]
         others = self._eligible(job) - {owner}
-        return not job.spec.required_labels or any(self._owned[name] < self._owned_max[name] for name in others)
+        has_room = any(self._owned[name] < self._owned_max[name] for name in others)
+        return has_room or not self._selectors[job_id].is_selective
 
     def _new_owner(self, job: CronJob) -> str:
         eligible = self._eligible(job)
         if not eligible:
             # Keep an unavailable owner that has the labels, since it may return.
             owner = self._nodes.get(job.owner)
-            stays = owner is not None and owner.has_labels(job.spec.required_labels)
+            stays = owner is not None and self._selectors[job.id].matches(owner)
             return job.owner if stays and owner is not None and owner.state is not NodeState.LEFT else ""
         if job.owner and job.owner not in eligible:
             candidates = [name for name in job.standbys if name in eligible]
@@ -144,7 +147,7 @@ class JobPlacer:
 
     def _can_be_standby(self, job: CronJob, name: str) -> bool:
         node = self._nodes.get(name)
-        if node is None or not node.has_labels(job.spec.required_labels):
+        if node is None or not self._selectors[job.id].matches(node):
             return False
         return node.state is NodeState.ACTIVE and not is_draining(node)
 

@@ -8,31 +8,35 @@ from __future__ import annotations
 import asyncio
 import heapq
 import uuid
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from coordinator.api.v1 import cluster_pb2, command_pb2, cron_pb2, cron_pb2_grpc, types_pb2
 from coordinator.common.model import WallMs
 from coordinator.common.model.cron import (
-    API_SOURCE,
     APP_SOURCE,
-    CONFIG_SOURCE,
     CronJob,
-    CronJobSpec,
     Launch,
     LaunchState,
 )
-from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
-from coordinator.common.schedule.parser import Once, compile_schedule, format_wall
+from coordinator.common.model.errors import IndefiniteError, InvalidRequest, RefusalReason, Refused
+from coordinator.common.schedule.parser import compile_schedule, format_wall
 from coordinator.common.tls.authorization import is_allowed
 from coordinator.common.tls.interceptor import caller_of
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master
-from coordinator.features.cron.codec import job_spec_from_proto, job_spec_to_proto, job_to_proto, launch_to_proto
-from coordinator.features.cron.job_specs import changed_options, check_job_spec
+from coordinator.features.cron.applying import JOBS_PER_SLICE, apply_jobs, refuse_if_configured
+from coordinator.features.cron.codec import job_to_proto, launch_to_proto
 from coordinator.features.cron.launches.job_workers import no_worker_reason, serving_workers
-from coordinator.features.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES, require_job
-from coordinator.features.cron.redaction import redact_job, redact_option, restore_redacted
+from coordinator.features.cron.machine.tables import (
+    JOBS,
+    LAUNCH_TIMES,
+    LAUNCHES,
+    MACHINE_JOBS,
+    find_definition,
+    launching_jobs,
+)
+from coordinator.features.cron.redaction import redact_job
 from coordinator.features.cron.roles import READ_OUTPUT
 from coordinator.features.cron.scheduler.commit_ahead import is_ahead
 
@@ -41,8 +45,6 @@ NEXT_MAX = 1_000
 LATEST_DEFAULT = 100
 LATEST_MAX = 10_000
 BACKFILL_OFFSET_MS_MAX = 900
-JOBS_PER_SLICE = 10
-"""Jobs processed between yields to the event loop: about 2 ms with 200 launches each."""
 TIMES_PER_SLICE = 50
 """Upcoming times computed between yields. A sparse schedule takes about 0.5 ms per time."""
 LAUNCHES_PER_SLICE = 200
@@ -68,11 +70,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         if request.next > NEXT_MAX:
             raise InvalidRequest(f"next = {request.next} is too large; use at most {NEXT_MAX}")
         state = await self._master.read(request.consistency, context)
-        jobs = (
-            [require_job(state, request.job_id)]
-            if request.job_id
-            else [JOBS.of(state)[id] for id in sorted(JOBS.of(state))]
-        )
+        jobs = _listed_jobs(state, request.job_id)
         wall_ms = self._master.clock.wall_ms()
         response = cron_pb2.ListJobsResponse(cron_paused=state.settings.cron_paused)
         for number, job in enumerate(jobs, start=1):
@@ -86,50 +84,20 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         """Validate all jobs, then create or replace them. Commands are batched, but each job is applied separately."""
         # One request at a time, so that each is compared with the result of the previous one.
         async with self._applying:
-            return await self._apply_jobs(request, context)
-
-    async def _apply_jobs(self, request: cron_pb2.ApplyJobsRequest, context: Call) -> cron_pb2.ApplyJobsResponse:
-        specs = await _checked_specs(request)
-        state = await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
-        response = cron_pb2.ApplyJobsResponse()
-        changed: list[CronJobSpec] = []
-        async for spec in _yielding(specs):
-            job = JOBS.of(state).get(spec.id)
-            spec = restore_redacted(spec, job)
-            if job is not None and job.spec == spec:
-                response.unchanged.append(spec.id)
-                continue
-            self._refuse_if_configured(spec.id, job)
-            if job is None or job.spec.schedule != spec.schedule:
-                _require_future_time(spec, self._master.clock.wall_ms())
-            (response.created if job is None else response.changed).append(spec.id)
-            response.changes.extend(_changes(job.spec if job is not None else None, spec))
-            changed.append(spec)
-        if request.prune:
-            kept = {spec.id for spec in specs} | {spec.id for spec in self._master.config.cron.jobs}
-            response.deleted.extend(
-                job_id
-                for job_id in sorted(JOBS.of(state))
-                if JOBS.of(state)[job_id].source == API_SOURCE and job_id not in kept
-            )
-        if not request.dry_run:
-            commands = {spec.id: _apply(spec) async for spec in _yielding(changed)}
-            for job_id in response.deleted:
-                commands[job_id] = command_pb2.Command(delete_job=command_pb2.DeleteJob(job_id=job_id))
-            request_id = request.request_id or uuid.uuid4().hex
-            for command in commands.values():
-                command.cause = request_id
-            await self._master.submit_all(
-                [(command, f"{request_id}/{job_id}") for job_id, command in commands.items()], context
-            )
-        return response
+            return await apply_jobs(self._master, request, context)
 
     async def DeleteJob(self, request: cron_pb2.DeleteJobRequest, context: Call) -> cron_pb2.DeleteJobResponse:
         """Delete a job that was applied through the API, and its history. Active runs are not stopped."""
         job_id = _required(request.job_id)
         state = await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
-        job = JOBS.of(state).get(job_id)
-        self._refuse_if_configured(job_id, job)
+        job = find_definition(state, job_id)
+        if job is not None and job.parent:
+            raise Refused(
+                RefusalReason.PRECONDITION,
+                f"job {job_id!r} is one machine's copy of {job.parent}; change or delete that job, or stop the copy "
+                f"with `clusterctl cron pause {job_id}`",
+            )
+        refuse_if_configured(self._master.config, job_id, job)
         if job is not None and job.source == APP_SOURCE:
             raise Refused(
                 RefusalReason.PRECONDITION,
@@ -140,17 +108,6 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         await self._master.submit(command, request.request_id, context)
         return cron_pb2.DeleteJobResponse()
 
-    def _refuse_if_configured(self, job_id: str, job: CronJob | None) -> None:
-        """Raise Refused for a job of cluster.toml, because the next leader would undo a change to it."""
-        # The stored source can lag behind the file, and this master's file can lag behind the leader's.
-        is_in_file = any(spec.id == job_id for spec in self._master.config.cron.jobs)
-        if is_in_file or (job is not None and job.source == CONFIG_SOURCE):
-            raise Refused(
-                RefusalReason.PRECONDITION,
-                f"job {job_id!r} is defined in cluster.toml; change or remove it there on every master and restart "
-                f"them, or stop the job with `clusterctl cron pause {job_id}`",
-            )
-
     async def SetJobPaused(self, request: cron_pb2.SetJobPausedRequest, context: Call) -> cron_pb2.SetJobPausedResponse:
         """Pause or resume a job. Times due during the pause are recorded as skipped on resume."""
         paused = command_pb2.SetJobPaused(job_id=_required(request.job_id), paused=request.paused)
@@ -158,26 +115,32 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         return cron_pb2.SetJobPausedResponse()
 
     async def TriggerJob(self, request: cron_pb2.TriggerJobRequest, context: Call) -> cron_pb2.TriggerJobResponse:
-        """Commit a manual launch, even of a paused job. The overlap policy applies unless `force` is set."""
+        """Commit a manual launch, even of a paused job. The overlap policy applies unless `force` is set.
+
+        A job with `every_machine` is launched on each machine that can run it now.
+        """
         state = await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
-        job = require_job(state, _required(request.job_id))
-        workers = serving_workers(state, job)
-        if not workers:
-            raise Refused(
-                RefusalReason.PRECONDITION, f"no worker can run job {job.id!r} now: {no_worker_reason(state, job)}"
-            )
-        commit = command_pb2.CommitLaunch(job_id=job.id, trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
-        if past_ms := request.scheduled_at_unix_ms:
-            if not 0 < past_ms <= self._master.clock.wall_ms():
-                raise InvalidRequest(f"scheduled_at_unix_ms = {past_ms} is not in the past; use 0 to launch for now")
-            # Workers never start a token twice, and may remember an earlier backfill that the history has dropped.
-            commit.scheduled_at_unix_ms = past_ms // 1_000 * 1_000 + 1 + state.index % BACKFILL_OFFSET_MS_MAX
-        if request.force:
-            commit.worker = workers[0]
-        else:
-            commit.check_overlap = True  # The leader assigns a worker when the policy allows it.
-        applied = await self._master.submit(command_pb2.Command(commit_launch=commit), request.request_id, context)
-        return cron_pb2.TriggerJobResponse(scheduled_at_unix_ms=applied.scheduled_at_unix_ms)
+        jobs = launching_jobs(state, _required(request.job_id))
+        available = [job for job in jobs if serving_workers(state, job)]
+        if not available:
+            reason = no_worker_reason(state, jobs[0]) if jobs else "no machine matches it"
+            raise Refused(RefusalReason.PRECONDITION, f"no worker can run job {request.job_id!r} now: {reason}")
+        if not 0 <= request.scheduled_at_unix_ms <= self._master.clock.wall_ms():
+            past_ms = request.scheduled_at_unix_ms
+            raise InvalidRequest(f"scheduled_at_unix_ms = {past_ms} is not in the past; use 0 to launch for now")
+        request_id = request.request_id or uuid.uuid4().hex
+        requests = []
+        for job in available:
+            own_id = request_id if job.id == request.job_id else f"{request_id}/{job.machine}"
+            requests.append((_trigger(state, job, request), own_id))
+        try:
+            applied = await self._master.submit_all(requests, context)
+        except Refused as error:
+            if len(requests) == 1:
+                raise
+            others = f"other machines may have started it, see `clusterctl cron history {request.job_id}`"
+            raise IndefiniteError(f"{error}; {others}") from None
+        return cron_pb2.TriggerJobResponse(scheduled_at_unix_ms=applied[0].scheduled_at_unix_ms)
 
     async def CancelLaunches(
         self, request: cron_pb2.CancelLaunchesRequest, context: Call
@@ -187,26 +150,26 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         A launch that was dispatched early and is not yet due is cancelled only if the request gives its time.
         """
         state = await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
-        job = require_job(state, _required(request.job_id))
+        jobs = launching_jobs(state, _required(request.job_id))
         requested_ms = request.scheduled_at_unix_ms
         # A manual launch's due time comes from the leader's clock, which may be ahead of this master's.
         now_ms = max(self._master.clock.wall_ms(), state.time_ms)
-        launches = [LAUNCHES.of(state)[(job.id, time_ms)] for time_ms in LAUNCH_TIMES.of(state).get(job.id, ())]
-        times = [
-            it.scheduled_at_ms
+        launches = [launch for job in jobs for launch in _history(state, job.id)]
+        keys = sorted(
+            it.key
             for it in launches
             if not it.state.has_ended
             and (it.scheduled_at_ms == requested_ms if requested_ms else not is_ahead(it, now_ms))
-        ]
-        if not times:
+        )
+        if not keys:
             which = f" at {format_wall(WallMs(request.scheduled_at_unix_ms))}" if request.scheduled_at_unix_ms else ""
-            raise Refused(RefusalReason.PRECONDITION, f"job {job.id!r} has no running or waiting launch{which}")
+            raise Refused(RefusalReason.PRECONDITION, f"job {request.job_id!r} has no running or waiting launch{which}")
         request_id = request.request_id or uuid.uuid4().hex
         reason = request.reason or "cancelled manually"
         # Derive request ids from times, not positions: a retried request may find fewer unfinished launches.
         requests = [
-            (_cancel(job.id, scheduled_at_ms, reason, request_id), f"{request_id}/{scheduled_at_ms}")
-            for scheduled_at_ms in times
+            (_cancel(job_id, at_ms, reason, request_id), f"{request_id}/{at_ms}{job_id.removeprefix(request.job_id)}")
+            for job_id, at_ms in keys
         ]
         try:
             await self._master.submit_all(requests, context)
@@ -215,7 +178,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
                 raise
             # One launch ended in the meantime. The others were still cancelled.
         state = await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
-        cancelled = [LAUNCHES.of(state).get((job.id, scheduled_at_ms)) for scheduled_at_ms in times]
+        cancelled = [LAUNCHES.of(state).get(key) for key in keys]
         return cron_pb2.CancelLaunchesResponse(launches=[_without_output(item) for item in cancelled if item])
 
     async def ListLaunches(self, request: cron_pb2.ListLaunchesRequest, context: Call) -> cron_pb2.ListLaunchesResponse:
@@ -223,7 +186,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         if request.latest > LATEST_MAX:
             raise InvalidRequest(f"latest = {request.latest} is too large; use at most {LATEST_MAX}")
         state = await self._master.read(request.consistency, context)
-        job_ids = [require_job(state, request.job_id).id] if request.job_id else sorted(JOBS.of(state))
+        job_ids = [job.id for job in _listed_jobs(state, request.job_id) if not job.spec.every_machine]
         since_ms = request.since_unix_ms
         histories = [_history(state, job_id, since_ms) for job_id in job_ids]
         latest_first = heapq.merge(*histories, key=lambda launch: (-launch.scheduled_at_ms, launch.job_id))
@@ -245,6 +208,27 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         return response
 
 
+def _listed_jobs(state: State, job_id: str) -> list[CronJob]:
+    """Return one job with its copies, or all jobs if `job_id` is empty, by id."""
+    if not job_id:
+        return sorted((*JOBS.of(state).values(), *MACHINE_JOBS.of(state).values()), key=lambda job: job.id)
+    jobs = launching_jobs(state, job_id)
+    machine_job = MACHINE_JOBS.of(state).get(job_id)
+    return [machine_job, *jobs] if machine_job else jobs
+
+
+def _trigger(state: State, job: CronJob, request: cron_pb2.TriggerJobRequest) -> command_pb2.Command:
+    commit = command_pb2.CommitLaunch(job_id=job.id, trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
+    if past_ms := request.scheduled_at_unix_ms:
+        # Workers never start a token twice, and may remember an earlier backfill that the history has dropped.
+        commit.scheduled_at_unix_ms = past_ms // 1_000 * 1_000 + 1 + state.index % BACKFILL_OFFSET_MS_MAX
+    if request.force:
+        commit.worker = serving_workers(state, job)[0]
+    else:
+        commit.check_overlap = True  # The leader assigns a worker when the policy allows it.
+    return command_pb2.Command(commit_launch=commit)
+
+
 def _may_read_output(call: Call) -> bool:
     # A caller has no identity only in plaintext mode, which has no roles. With TLS the interceptor rejects it.
     caller = caller_of(call)
@@ -256,61 +240,15 @@ def _without_output(launch: Launch) -> types_pb2.Launch:
     return launch_to_proto(replace(launch, output=b""))
 
 
-def _apply(spec: CronJobSpec) -> command_pb2.Command:
-    return command_pb2.Command(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(spec), source=API_SOURCE))
-
-
 def _cancel(job_id: str, scheduled_at_ms: WallMs, reason: str, cause: str) -> command_pb2.Command:
     cancel = command_pb2.CancelLaunch(job_id=job_id, scheduled_at_unix_ms=scheduled_at_ms, reason=reason)
     return command_pb2.Command(cause=cause, cancel_launch=cancel)
-
-
-def _require_future_time(spec: CronJobSpec, now_ms: WallMs) -> None:
-    schedule = compile_schedule(spec.schedule, spec.time_zone)
-    if isinstance(schedule.rule, Once) and schedule.next_after(now_ms) is None:
-        raise InvalidRequest(f"job {spec.id!r}: schedule {spec.schedule!r} is in the past; use a later time")
 
 
 def _required(job_id: str) -> str:
     if not job_id:
         raise InvalidRequest("job_id is empty; name a job, see `clusterctl cron list`")
     return job_id
-
-
-async def _yielding[Item](items: Iterable[Item]) -> AsyncIterator[Item]:
-    """Iterate over `items`, yielding to the event loop after every JOBS_PER_SLICE of them."""
-    for number, item in enumerate(items, start=1):
-        yield item
-        if number % JOBS_PER_SLICE == 0:
-            await asyncio.sleep(0)
-
-
-async def _checked_specs(request: cron_pb2.ApplyJobsRequest) -> list[CronJobSpec]:
-    """Decode and validate the definitions. Raises InvalidRequest listing every error."""
-    specs: list[CronJobSpec] = []
-    problems: list[str] = []
-    seen: set[str] = set()
-    async for message in _yielding(request.jobs):
-        if message.id in seen:
-            problems.append(f"job {message.id!r}: it is defined twice in this request")
-        seen.add(message.id)
-        try:
-            spec = job_spec_from_proto(message)
-        except ValueError as error:
-            problems.append(f"job {message.id!r}: {error}")
-            continue
-        problems += [f"job {spec.id!r}: {problem}" for problem in check_job_spec(spec)]
-        specs.append(spec)
-    if problems:
-        raise InvalidRequest("; ".join(problems))
-    return specs
-
-
-def _changes(before: CronJobSpec | None, after: CronJobSpec) -> Iterator[cron_pb2.JobFieldChange]:
-    """Yield the changed fields. A new job is compared with the defaults."""
-    for field, old, new in changed_options(before or CronJobSpec(id=after.id, schedule=""), after):
-        old, new = redact_option(field, old), redact_option(field, new)
-        yield cron_pb2.JobFieldChange(job_id=after.id, field=field, before=old if before is not None else "", after=new)
 
 
 async def _next_times(state: State, job: CronJob, wall_ms: WallMs, count: int) -> list[WallMs]:
@@ -356,7 +294,7 @@ def _view(state: State, job: CronJob, wall_ms: WallMs, next_ms: Sequence[WallMs]
 
 def _starved_since(state: State, job: CronJob, wall_ms: WallMs) -> WallMs | None:
     """Return the oldest due time that is waiting for an available worker, or None."""
-    if job.paused or state.settings.is_cron_stopped or serving_workers(state, job):
+    if job.paused or job.spec.every_machine or state.settings.is_cron_stopped or serving_workers(state, job):
         return None
     schedule = compile_schedule(job.spec.schedule, job.spec.time_zone)
     moment = schedule.next_after(job.closed_until_ms)

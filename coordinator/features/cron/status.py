@@ -7,11 +7,12 @@ from collections.abc import Sequence
 
 from coordinator.api.v1 import cluster_pb2
 from coordinator.common.model import WallMs
-from coordinator.common.model.cron import LaunchState
+from coordinator.common.model.cron import Launch, LaunchState
 from coordinator.common.model.formatting import format_duration, format_names
 from coordinator.common.schedule.parser import format_wall
 from coordinator.core.machine.state import State
 from coordinator.core.placement.projection import is_draining
+from coordinator.features.cron.launches.job_workers import WorkerSelector, missing_worker_reason, selector_of
 from coordinator.features.cron.machine.tables import JOBS, LAUNCH_COUNTS, LAUNCH_TIMES, LAUNCHES
 
 TIME_AHEAD_MS = 5_000
@@ -28,7 +29,8 @@ def problems(state: State, now_ms: WallMs) -> list[str]:
     orphans = sorted(job.id for job in JOBS.of(state).values() if not job.owner)
     if orphans:
         have = "job has" if len(orphans) == 1 else "jobs have"
-        advice = "start a worker with the required labels"
+        reason = missing_worker_reason(state, JOBS.of(state)[orphans[0]])
+        advice = f"for {orphans[0]}, {reason}; start one" if reason else "start a worker with the required labels"
         found.append(f"{len(orphans)} cron {have} no owner: {format_names(orphans)}; {advice}")
     found += _blocked_drains(state)
     failed = failing_jobs(state)
@@ -50,18 +52,17 @@ def problems(state: State, now_ms: WallMs) -> list[str]:
 
 def drain_problems(state: State, node_id: str) -> list[str]:
     """Return a problem for each set of required labels with which the worker's jobs would have no other owner."""
-    owned: defaultdict[tuple[tuple[str, str], ...], list[str]] = defaultdict(list)
+    owned: defaultdict[WorkerSelector, list[str]] = defaultdict(list)
     for job in JOBS.of(state).values():
-        if job.owner == node_id:
-            owned[job.spec.required_labels].append(job.id)
+        if job.owner == node_id and not job.machine:  # A machine's copy of a job leaves with the machine.
+            owned[selector_of(state, job)].append(job.id)
     others = [node for node in state.nodes.values() if node.id != node_id]
     successors = [node for node in others if node.may_run_jobs and not is_draining(node)]
     found = []
-    for labels, job_ids in sorted(owned.items()):
-        if any(node.has_labels(labels) for node in successors):
+    for selector, job_ids in sorted(owned.items()):
+        if any(map(selector.matches, successors)):
             continue
-        needed = ", ".join(f"{name}={value}" for name, value in labels)
-        successor = f"a worker with the labels {needed}" if labels else "a worker"
+        successor = f"a worker with the labels {selector.describe_labels()}" if selector.labels else "a worker"
         found.append(
             f"no other worker can own these cron jobs of {node_id}: {format_names(sorted(job_ids))}; "
             f"start {successor}, or change or delete the jobs"
@@ -84,8 +85,9 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State) -> None:
 
 
 def fill_nodes(views: Sequence[cluster_pb2.NodeView], state: State) -> None:
-    """Set the number of jobs that each worker owns."""
-    owned = Counter(job.owner for job in JOBS.of(state).values())
+    """Set the number of jobs that each worker owns. A drain does not wait for its machine's copies, which stay."""
+    draining = {node.id for node in state.nodes.values() if node.drain_requested}
+    owned = Counter(job.owner for job in JOBS.of(state).values() if not (job.machine and job.owner in draining))
     for view in views:
         view.jobs = owned[view.node.id]
 
@@ -99,13 +101,15 @@ def health(state: State) -> dict[str, dict[str, int]]:
 def failing_jobs(state: State) -> list[str]:
     """Return the sorted ids of the unpaused jobs whose latest run failed, timed out or was lost."""
     unpaused = (job.id for job in JOBS.of(state).values() if not job.paused)
-    return sorted(job_id for job_id in unpaused if _latest_result(state, job_id) in _FAILURE_STATES)
+    return sorted(job_id for job_id in unpaused if failed_launch(state, job_id))
 
 
-def _latest_result(state: State, job_id: str) -> LaunchState | None:
-    """Return how the job's latest run has ended. A time that was skipped, missed or cancelled does not hide it."""
+def failed_launch(state: State, job_id: str) -> Launch | None:
+    """Return the job's latest run unless that succeeded. A time that was skipped, missed or cancelled is no run."""
     for scheduled_at_ms in reversed(LAUNCH_TIMES.of(state).get(job_id, ())):
         launch = LAUNCHES.of(state)[(job_id, scheduled_at_ms)]
-        if launch.state is LaunchState.SUCCEEDED or launch.state in _FAILURE_STATES:
-            return launch.state
+        if launch.state is LaunchState.SUCCEEDED:
+            return None
+        if launch.state in _FAILURE_STATES:
+            return launch
     return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.api.v1.session_pb2 import Hello, OpenRequest
+from coordinator.common.model.cron import HOST_LABEL, ROOT_LABEL
 from coordinator.common.model.errors import Forbidden
 from coordinator.common.tls.constraints import allows_pool, require_value
 from coordinator.core.machine.shard_index import shards_naming
@@ -18,7 +19,10 @@ def check_hello(hello: Hello, constraints: WorkerConstraints, state: State) -> N
     require_value(node.id, "weight", node.weight, constraints.weight)
     require_value(node.id, "zone", node.zone, constraints.zone)
     require_value(node.id, "first_worker", node.first_worker, "")
-    require_value(node.id, "labels", dict(node.labels), dict(constraints.labels))
+    # A shard worker describes its own machine with these, unless its certificate fixes them.
+    own = {HOST_LABEL, ROOT_LABEL}.difference(constraints.labels) if constraints.holds_shards else set()
+    labels = {name: value for name, value in node.labels.items() if name not in own}
+    require_value(node.id, "labels", labels, dict(constraints.labels))
     for part in server_parts():
         part.check_constraints(node, constraints, state)
     if not constraints.holds_shards:

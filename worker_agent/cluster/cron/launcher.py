@@ -46,6 +46,7 @@ from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model import Clock, Monotonic
 from coordinator.common.model.clock import NO_LEASE
+from coordinator.common.model.cron import ROOT_USER
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.threads import in_thread
 from worker_agent.cluster.cron.command import (
@@ -64,6 +65,7 @@ from worker_agent.cluster.cron.program_check import ProgramCheck, ProgramChecker
 from worker_agent.cluster.cron.results import NEVER_RAN, ResultReporter
 from worker_agent.cluster.cron.start_limit import StartLimit, lower_priority_if_crowded
 from worker_agent.cluster.cron.task_launch import LaunchTask
+from worker_agent.cluster.labels import takes_root_jobs
 from worker_agent.common.process.child import OutOfResources, RunProcess
 from worker_agent.common.process.confinement.plan import NO_CONFINEMENT, Confinement
 from worker_agent.common.process.exec_limited import NOT_STARTED_STATUS
@@ -325,6 +327,11 @@ class Launcher:
             return session_pb2.LAUNCH_DECLINE_BUSY, SHUTDOWN_REASON
         if refusal := unsupported_reason(dispatch.spec):
             return session_pb2.LAUNCH_DECLINE_UNFIT, refusal
+        if dispatch.spec.user == ROOT_USER and not takes_root_jobs(self._settings):
+            return (
+                session_pb2.LAUNCH_DECLINE_UNFIT,
+                'user = "root" needs a worker that runs as root with allow_root_jobs',
+            )
         if self._require_results().problem:
             return session_pb2.LAUNCH_DECLINE_BUSY, self._require_results().problem
         if not self.slots_free:
@@ -501,6 +508,10 @@ class Launcher:
             return
         await self._require_results().finish(report)
 
+    def _confinement_of(self, spec: types_pb2.CronJobSpec) -> Confinement:
+        """Confinement drops root's capabilities, so a confined backup would silently lack other users' files."""
+        return NO_CONFINEMENT if spec.user == ROOT_USER else self._confinement
+
     def _may_start(self, run: CronRun, report: session_pb2.LaunchReport) -> bool:
         """Return whether a run may start. If not, the reason is in `report` or `run.abandoned`."""
         if not self._has_lease():
@@ -550,7 +561,7 @@ class Launcher:
     async def _run_process(self, run: CronRun, report: session_pb2.LaunchReport) -> None:
         spec = run.dispatch.spec
         # A Python job is not set up early, because it must get the release that is current when it is due.
-        if spec.python or not is_held(spec, self._confinement):
+        if spec.python or not is_held(spec, self._confinement_of(spec)):
             await run.wait_until_due(self._clock)
         await run.check_program()
         async with AsyncExitStack() as stack:
@@ -581,17 +592,17 @@ class Launcher:
     ) -> RunProcess | None:
         """Create the process, or return None with the reason in `report` or `run.abandoned`."""
         spec = run.dispatch.spec
-        arguments = build_arguments(spec, self._confinement)
+        arguments = build_arguments(spec, self._confinement_of(spec))
         try:
             environment = build_environment(
-                run.dispatch, self._worker_id, self._confinement, app_variables=app_variables
+                run.dispatch, self._worker_id, self._confinement_of(spec), app_variables=app_variables
             )
             async with self._start_limit.turn:
                 if not (run.abandoned or run.cancelled):
                     await self._start_limit.wait()
                 if not self._may_start(run, report):
                     return None
-                if is_held(spec, self._confinement):
+                if is_held(spec, self._confinement_of(spec)):
                     run.hold = Hold()
                 else:
                     self._note_start(run, report)

@@ -165,7 +165,7 @@ def prepare(arguments: list[str]) -> dict[str, str]:
         wait_for_release()
     if "directory" in options:
         try:
-            os.chdir(options["directory"])
+            os.chdir(os.path.expanduser(options["directory"]))
         except OSError as error:
             raise SetupError(f"cannot enter working directory {options['directory']!r}: {error.strerror}") from None
         os.environ["PWD"] = os.getcwd()

@@ -21,6 +21,7 @@ _PROCESS_OPTIONS = (
     "memory_bytes_max",
     "cpu_s_max",
     "open_files_max",
+    "every_machine",
 )
 
 

@@ -9,7 +9,7 @@ import click
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
 from coordinator.common.console.formatting import names
-from coordinator.common.console.output import join_lines
+from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.table import paragraph
 from coordinator.features.cron.cli.job_file import load_jobs
@@ -51,7 +51,7 @@ def _change_text(change: records.JobFieldChange, is_new: bool) -> str:
 @click.option(
     "--prune",
     is_flag=True,
-    help="Delete jobs that are not in the file. Jobs defined in cluster.toml are kept.",
+    help="Delete the jobs of the file's set that are not in the file, as `prune: true` in the file does.",
 )
 @pass_session
 def apply(session: Session, file: Path, dry_run: bool, prune: bool) -> None:
@@ -59,11 +59,12 @@ def apply(session: Session, file: Path, dry_run: bool, prune: bool) -> None:
 
     All jobs are validated before any is applied. An update never launches a job retroactively: overdue times
     of the old schedule are recorded as skipped. The file extension selects the format.
-    A job that is defined in cluster.toml can be changed only there.
+    A file manages one set of jobs, and cannot change a job of another set or of cluster.toml.
     See [[cron.jobs]] in tools/docs/reference/options.md for all fields.
 
     \b
     A file with one job:
+      set: reports                     default: default
       jobs:
         - id: nightly_report
           schedule: "0 3 * * *"        also six fields with seconds first, "@daily", "@every 90s"
@@ -72,7 +73,7 @@ def apply(session: Session, file: Path, dry_run: bool, prune: bool) -> None:
           timeout_s: 600
           overlap: skip                skip, queue, allow, cancel_previous
           catch_up: latest             none, latest, all
-          retry: on_failure            never, on_lost, on_failure
+          retry: on_failure            never (default), on_lost, on_failure
 
     \b
     Examples:
@@ -80,6 +81,10 @@ def apply(session: Session, file: Path, dry_run: bool, prune: bool) -> None:
       clusterctl cron apply jobs.yaml
       clusterctl cron apply jobs.toml --prune --dry-run
     """
-    jobs = [from_proto(records.CronJobSpec, job_spec_to_proto(job)) for job in load_jobs(file)]
-    response = session.client(CronClient).apply(jobs, dry_run=dry_run, prune=prune)
+    loaded = load_jobs(file)
+    jobs = [from_proto(records.CronJobSpec, job_spec_to_proto(job)) for job in loaded.jobs]
+    client = session.client(CronClient)
+    response = client.apply(jobs, job_set=loaded.job_set, dry_run=dry_run, prune=prune or loaded.prunes)
     session.show(response, lambda: applied_text(response, dry_run))
+    for warning in response.warnings:
+        echo(f"warning: {warning}", err=True)

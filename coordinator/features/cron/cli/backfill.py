@@ -15,6 +15,7 @@ from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refus
 from coordinator.common.schedule.parser import compile_schedule
 from coordinator.features.cron.cli.completion import JOB
 from coordinator.features.cron.cli.formatting import OPEN
+from coordinator.features.cron.cli.single_job import require_single_job
 from coordinator.features.cron.client import CronClient
 
 TIMES_MAX = 10_000
@@ -44,7 +45,7 @@ def backfill(session: Session, job: str, from_ms: int, to_ms: int, rerun: bool, 
     if not 0 < from_ms <= to_ms <= now_unix_ms():
         raise click.UsageError("--from must not be after --to, and both must be between 1970 and now")
     cron = session.client(CronClient)
-    spec = cron.list(job_id=job).jobs[0].job.spec
+    spec = require_single_job(cron, job)
     schedule = compile_schedule(spec.schedule, spec.time_zone)
     times_ms = schedule.between(WallMs(from_ms - 1), WallMs(to_ms), TIMES_MAX + 1)
     if len(times_ms) > TIMES_MAX:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import click
 
 from coordinator.api import records
@@ -72,7 +74,9 @@ def show_job(session: Session, job: str, next_count: int) -> None:
     view = next((item for item in response.jobs if item.job.spec.id == job), None)
     if view is None:
         raise Refused(RefusalReason.NOT_FOUND, f"cron job {job!r} not found; see `clusterctl cron list`")
-    session.show(view, lambda: job_text(view, response.cron_paused))
+    copies = replace(response, jobs=[item for item in response.jobs if item is not view])
+    tables = [jobs_text(copies)] if copies.jobs else []
+    session.show(view, lambda: join_sections(job_text(view, response.cron_paused), *tables))
 
 
 cron.add_command(apply)
@@ -87,6 +91,7 @@ cron.add_command(logs)
 def delete(session: Session, job: str) -> None:
     """Delete a job and its history. Active runs are not stopped.
 
+    If the job is created again, those runs count for its overlap policy.
     A job that cluster.toml or the app defines cannot be deleted here. Remove it there, or use `cron pause`.
 
     \b
@@ -177,7 +182,7 @@ def cancel(session: Session, job: str, at: int | None, reason: str) -> None:
             )
         launches: list[records.Launch] = []
         for launch in [launch for launch in exact if launch.state in OPEN] or exact[:1]:
-            cancelled = client.cancel(job, scheduled_at_unix_ms=launch.scheduled_at_unix_ms, reason=reason)
+            cancelled = client.cancel(launch.job_id, scheduled_at_unix_ms=launch.scheduled_at_unix_ms, reason=reason)
             launches += cancelled.launches
         response = records.CancelLaunchesResponse(launches=launches)
     session.show(response, lambda: join_lines("cancellation requested:", launches_table(response.launches)))

@@ -85,6 +85,11 @@ def next_text(view: records.CronJobView, now_ms: int, cron_paused: bool = False)
     return ahead(view.next_unix_ms[0], now_ms) if view.next_unix_ms else NOTHING
 
 
+def owner_text(job: records.CronJob) -> str:
+    """Format where a job runs."""
+    return "every machine" if job.spec.every_machine else job.owner or NOTHING
+
+
 def jobs_text(response: records.ListJobsResponse) -> str:
     """Format the job list as a table."""
     now_ms = now_unix_ms()
@@ -93,7 +98,7 @@ def jobs_text(response: records.ListJobsResponse) -> str:
             view.job.spec.id,
             view.job.spec.schedule,
             f"P{view.job.spec.priority_class}",
-            view.job.owner or NOTHING,
+            owner_text(view.job),
             names(view.job.standbys),
             next_text(view, now_ms, response.cron_paused),
             now_text(view, now_ms),
@@ -118,13 +123,16 @@ def job_text(view: records.CronJobView, cron_paused: bool = False) -> str:
         ("description", spec.description),
         *_run_facts(spec),
         ("required labels", _pairs(spec.required_labels)),
+        ("alert channel", spec.alert_channel),
+        ("set", job.job_set),
+        ("copy of", job.parent),
     ]
     described = facts(
         [
             ("job", f"{spec.id} (P{spec.priority_class}, from {job.source or 'unknown'})"),
             ("schedule", f"{spec.schedule} ({_zone_name(spec)})"),
             *[(name, value) for name, value in optional if value],
-            ("owner", job.owner or NOTHING),
+            ("owner", owner_text(job)),
             ("standbys", names(job.standbys)),
             ("paused", paused),
             ("now", now_text(view, now_unix_ms())),

@@ -13,6 +13,7 @@ from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.console.times import MOMENT
 from coordinator.common.model.errors import CoordinatorError, Expired, RefusalReason, Refused, Unreachable
 from coordinator.features.cron.cli.completion import JOB
+from coordinator.features.cron.cli.single_job import require_single_job
 from coordinator.features.cron.client import CronClient
 
 LAUNCHES_MAX = 10_000
@@ -35,6 +36,8 @@ def find_launch(session: Session, job: str, at: int | None) -> records.Launch:
         missing = f"{job} has no launch scheduled at {local_time(at)}; see `clusterctl cron history {job}`"
     if not found:
         raise Refused(RefusalReason.NOT_FOUND, missing)
+    if found[0].job_id.startswith(f"{job}@"):
+        require_single_job(client, job)
     return max(found, key=lambda launch: launch.scheduled_at_unix_ms)
 
 

@@ -52,6 +52,19 @@ def decline(report: Report, next_worker: str) -> command_pb2.Command:
     return command_pb2.Command(decline_launch=declined)
 
 
+def take_back(launch: Launch, reason: str, next_worker: str) -> command_pb2.Command:
+    """Build the command that declines an attempt for a worker that is gone, and never received it."""
+    declined = command_pb2.DeclineLaunch(
+        job_id=launch.job_id,
+        scheduled_at_unix_ms=launch.scheduled_at_ms,
+        attempt=launch.attempt,
+        next_worker=next_worker,
+        reason=f"{reason}, and never received the dispatch",
+        is_undelivered=True,
+    )
+    return command_pb2.Command(decline_launch=declined)
+
+
 def assign(launch: Launch, worker: str) -> command_pb2.Command:
     """Build the command that assigns the next attempt to a worker."""
     assigned = command_pb2.AssignLaunch(

@@ -12,7 +12,7 @@ from typing import TypeAlias
 from coordinator.common.model import WallMs
 from coordinator.common.model.cron import Launch, LaunchState
 from coordinator.core.machine.state import State
-from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchKey
+from coordinator.features.cron.machine.tables import LAUNCHES, LaunchKey, job_of_launch
 
 _Priority: TypeAlias = tuple[int, WallMs, LaunchKey]
 """(priority class, due time, launch key). Smaller values go first."""
@@ -65,7 +65,7 @@ class OpenLaunches:
 
 def sort_by_priority(state: State, keys: Iterable[LaunchKey]) -> list[LaunchKey]:
     """Sort launches by priority class, then due time, omitting deleted ones."""
-    known = [key for key in keys if key[0] in JOBS.of(state) and key in LAUNCHES.of(state)]
+    known = [key for key in keys if key in LAUNCHES.of(state)]
     return sorted(known, key=lambda key: _priority(state, key))
 
 
@@ -97,7 +97,7 @@ class StarvedLaunches:
 
 
 def _priority(state: State, key: LaunchKey) -> _Priority:
-    return (JOBS.of(state)[key[0]].spec.priority_class, LAUNCHES.of(state)[key].due_ms, key)
+    return (job_of_launch(state, key[0]).spec.priority_class, LAUNCHES.of(state)[key].due_ms, key)
 
 
 def _unfinished(state: State, keys: Iterable[LaunchKey]) -> Iterable[Launch]:

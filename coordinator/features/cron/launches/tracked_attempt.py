@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from coordinator.common.model import Monotonic, Node, NodeState
 from coordinator.common.model.cron import Launch, LaunchState
 from coordinator.core.control.interface import Action
+from coordinator.features.cron.launches.job_workers import is_gone
 from coordinator.features.cron.launches.reports import Report, build_ack, evaluate_report
 
 
@@ -74,11 +75,6 @@ class TrackedAttempt:
             is_declined = before.state is LaunchState.COMMITTED
             successor.unfit = dict(self.unfit)
             successor.ready_since = now if is_declined and self.ready_since is None else self.ready_since
-
-
-def is_gone(node: Node | None) -> bool:
-    """Return whether a worker has no lease. `node` is None if it was removed."""
-    return node is None or node.state in (NodeState.DOWN, NodeState.LEFT)
 
 
 def may_run_until(launch: Launch, tracked: TrackedAttempt, node: Node | None, lease_s: float) -> Monotonic | None:

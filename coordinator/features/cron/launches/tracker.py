@@ -14,6 +14,7 @@ then.
 - Silence proves nothing, because a slow worker may have started the process. A dispatch that is neither confirmed nor
   listed in a heartbeat for `dispatch_timeout_s` is resent to the same worker. A suspect worker loses an attempt before
   its lease expires only if it has been disconnected since the attempt was committed, and so never received it.
+  If no retry could follow, such an attempt counts as declined once its worker is down.
 - A declined attempt never starts and does not count against the retry policy. The launch moves to a worker that has a
   free slot and has not rejected the job, or waits for one.
 - A WAITING launch is assigned once its start time has come, the overlap policy allows it, and a worker has a free slot.
@@ -43,7 +44,12 @@ from coordinator.core.machine.state import State
 from coordinator.features.cron.actions import SendLaunch, StopLaunch
 from coordinator.features.cron.launches import commands
 from coordinator.features.cron.launches.abandoned import AbandonedAttempts
-from coordinator.features.cron.launches.job_workers import no_worker_reason, serving_workers, waits_without_deadline
+from coordinator.features.cron.launches.job_workers import (
+    is_gone,
+    no_worker_reason,
+    serving_workers,
+    waits_without_deadline,
+)
 from coordinator.features.cron.launches.open_launches import OpenLaunches, StarvedLaunches, sort_by_priority
 from coordinator.features.cron.launches.reports import Report, build_ack, evaluate_report, never_starts
 from coordinator.features.cron.launches.retries import (
@@ -58,18 +64,18 @@ from coordinator.features.cron.launches.tracked_attempt import (
     TrackedAttempt,
     ack_pending,
     attempt_phase,
-    is_gone,
     lost_reason,
     may_run_until,
 )
 from coordinator.features.cron.launches.worker_slots import WorkerSlots
 from coordinator.features.cron.machine.skipped import EDITED, pause_reason
-from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged, LaunchKey
+from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged, LaunchKey, job_of_launch
 from coordinator.features.cron.scheduler.commit_ahead import is_unscheduled, start_in_ms
 from coordinator.features.cron.scheduler.overlap import may_begin, superseded, was_committed_without_slot
 
 RETRY_S = 0.5
 """Delay before reconciling a launch or job again after a failed or refused proposal."""
+DELETED = "the job was deleted"
 BACKLOG_WARN_S = 1.0
 """Status reports a backlog once a launch has waited this long for a worker slot."""
 
@@ -286,17 +292,14 @@ class LaunchTracker:
                 actions += self._assign(at, job, launch)
         return actions
 
-    def forget_job(self, at: Moment, job_id: str) -> list[Action]:
-        """Stop tracking a deleted job and withdraw its launches that have not started."""
-        keys = self._open.of_job(job_id)
-        launches = [LAUNCHES.of(self._state)[key] for key in keys]
-        for key in keys:
-            self._drop(key)
+    def forget_job(self, state: State, job_id: str) -> list[Action]:
+        """Withdraw a deleted job's launches that have not started, and stop tracking those that `state` has dropped."""
         actions: list[Action] = []
-        for launch in launches:
+        for launch in self.open_launches(job_id):
+            if launch.key not in LAUNCHES.of(state):
+                self._drop(launch.key)
             if launch.state is LaunchState.COMMITTED:
-                reason = "the job was deleted"
-                actions.append(StopLaunch(launch.worker, *launch.key, launch.attempt, reason, only_if_pending=True))
+                actions.append(StopLaunch(launch.worker, *launch.key, launch.attempt, DELETED, only_if_pending=True))
         return actions
 
     def recall(self, at: Moment, before: CronJob, after: CronJob) -> list[Action]:
@@ -340,12 +343,12 @@ class LaunchTracker:
         if tracked is None:
             return []
         launch = LAUNCHES.of(self._state).get(key)
-        job = JOBS.of(self._state).get(key[0])
-        if launch is None or job is None or launch.state.has_ended:
+        if launch is None or launch.state.has_ended:
             # Acknowledge pending reports against the final state.
             return ack_pending(self._drop(key), launch)
         if launch.state is LaunchState.WAITING:
             return []
+        job = job_of_launch(self._state, launch.job_id)
         node = self._state.nodes.get(launch.worker)
         tracked.note_progress(launch, node, at.now)
         if not self._can_propose(at, key):
@@ -358,6 +361,10 @@ class LaunchTracker:
             self.timers.set(key, ends_by)
             return []
         reason = lost_reason(launch, tracked, node, lambda: self._may_move(launch, job))
+        if reason is not None and self._must_take_back(launch, job, tracked):
+            next_worker = self._next_worker(launch, job)
+            self._slots.take(next_worker)
+            return [self._propose(launch, commands.take_back(launch, reason, next_worker))]
         if reason is not None:
             return [self._lose(at, launch, job, reason)]
         if launch.cancel_reason:
@@ -378,6 +385,8 @@ class LaunchTracker:
 
     def _withdrawal_reason(self, launch: Launch, job: CronJob) -> str:
         """Return why a launch must no longer start, or ""."""
+        if job.id not in JOBS.of(self._state):
+            return DELETED
         if not _may_be_withdrawn(launch):
             return ""
         return EDITED if is_unscheduled(launch, job) else pause_reason(self._state.settings, job)
@@ -423,6 +432,13 @@ class LaunchTracker:
     def _may_move(self, launch: Launch, job: CronJob) -> bool:
         """Return whether the policy allows a retry and another worker can take it now."""
         return should_retry_loss(job.spec, launch) and self._next_worker(launch, job) not in ("", launch.worker)
+
+    def _must_take_back(self, launch: Launch, job: CronJob, tracked: TrackedAttempt) -> bool:
+        """Return whether a lost attempt has certainly never started, and counting it would end its launch."""
+        is_unstarted = tracked.is_undelivered and is_gone(self._state.nodes.get(launch.worker))
+        is_wanted = not launch.cancel_reason and not self._withdrawal_reason(launch, job)
+        is_last = not should_retry_loss(job.spec, launch)
+        return is_unstarted and is_wanted and is_last and self._state.cluster_version >= 3
 
     def _lose(self, at: Moment, launch: Launch, job: CronJob, reason: str) -> Action:
         next_worker, at_ms = "", 0

@@ -7,13 +7,13 @@ from itertools import pairwise
 from coordinator.common.model.cron import LaunchState
 from coordinator.core.machine.state import State
 from coordinator.features.cron.machine.skipped import SKIPPED_INTERVALS_MAX
-from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
+from coordinator.features.cron.machine.tables import DELETED_JOBS, JOBS, LAUNCH_TIMES, LAUNCHES, MACHINE_JOBS
 
 
 def validate(state: State) -> None:
     """Assert the invariants of jobs and launches."""
     for (job_id, _), launch in LAUNCHES.of(state).items():
-        assert job_id in JOBS.of(state), f"launch of deleted job {job_id}"
+        assert (job_id in JOBS.of(state)) != (job_id in DELETED_JOBS.of(state)), f"launch of unknown job {job_id}"
         if launch.state is LaunchState.WAITING:
             assert not launch.worker, f"{launch.key} waits and has a worker"
             assert not launch.cancel_reason, f"{launch.key} waits although it was cancelled"
@@ -24,7 +24,11 @@ def validate(state: State) -> None:
         # Attempts that were declined are left out.
         is_ascending = attempts == sorted({attempt for attempt in attempts if 1 <= attempt <= latest})
         assert is_ascending, f"{launch.key} is at {launch.attempt} after {attempts}"
+    for job_id in DELETED_JOBS.of(state):
+        assert job_id in LAUNCH_TIMES.of(state), f"deleted job {job_id} has no launch left"
     for job in JOBS.of(state).values():
+        assert job.id not in MACHINE_JOBS.of(state), f"{job.id} is defined twice"
+        assert not job.parent or job.parent in MACHINE_JOBS.of(state), f"{job.id} is a copy of an unknown job"
         assert not job.owner or job.owner in state.nodes, f"{job.id} is owned by {job.owner}, which is unknown"
         ends = [job.decided_until_ms, *(interval.until_ms for interval in job.skipped_intervals)]
         assert all(first < second for first, second in pairwise(ends)), (

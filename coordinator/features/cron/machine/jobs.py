@@ -17,9 +17,18 @@ from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.nodes import check_name
 from coordinator.features.cron.codec import job_spec_from_proto
+from coordinator.features.cron.machine.definitions import remove_definition, store_job, store_machine_job
 from coordinator.features.cron.machine.launches import cancel_unstarted
-from coordinator.features.cron.machine.skipped import JOB_PAUSED, skip_reason, skip_until_now
-from coordinator.features.cron.machine.tables import JOBS, drop_job, put_job, require_job
+from coordinator.features.cron.machine.skipped import JOB_PAUSED, skip_until_now
+from coordinator.features.cron.machine.tables import (
+    JOBS,
+    MACHINE_JOBS,
+    drop_job,
+    find_definition,
+    launching_jobs,
+    put_job,
+)
+from coordinator.features.cron.sets import check_same_set
 
 
 def _check_spec(spec: CronJobSpec) -> None:
@@ -65,49 +74,46 @@ def apply_job(draft: Draft, command: command_pb2.ApplyJob) -> None:
     except ValueError as error:
         raise Refused(RefusalReason.INVALID, f"job {command.spec.id}: {error}") from None
     _check_spec(spec)
-    before = JOBS.of(draft).get(spec.id)
-    if command.source == APP_SOURCE and before and before.source != APP_SOURCE:
+    before = find_definition(draft, spec.id)
+    source = command.source or API_SOURCE
+    if source == APP_SOURCE and before and before.source != APP_SOURCE:
         raise Refused(RefusalReason.STALE, f"job {spec.id} has been defined by the operator")
+    if source == API_SOURCE:
+        check_same_set(before, command.job_set)
     if spec.fan_out:
         _make_only_loop(draft, spec)
-    source = command.source or API_SOURCE
-    if before is None:
-        put_job(
-            draft,
-            CronJob(
-                spec=spec,
-                source=source,
-                decided_until_ms=draft.time_ms,
-                created_ms=draft.time_ms,
-                updated_ms=draft.time_ms,
-                generation=draft.index,
-            ),
-        )
-        draft.record("cron", spec.id, f"created: {spec.schedule} ({spec.time_zone})")
-    elif before.spec != spec or (before.source != source and draft.cluster_version >= 2):
-        if (before.spec.schedule, before.spec.time_zone) != (spec.schedule, spec.time_zone):
-            before = skip_until_now(draft, before, skip_reason(draft, before))
-        put_job(draft, replace(before, spec=spec, source=source, updated_ms=draft.time_ms, generation=draft.index))
-        draft.record("cron", spec.id, f"changed: {spec.schedule} ({spec.time_zone})")
+    if before and before.spec.every_machine != spec.every_machine:
+        remove_definition(draft, spec.id)
+    wanted = CronJob(spec=spec, source=source, job_set=command.job_set, paused=bool(before and before.paused))
+    if spec.every_machine:
+        store_machine_job(draft, wanted)
+    else:
+        store_job(draft, wanted)
 
 
 def delete_job(draft: Draft, command: command_pb2.DeleteJob) -> None:
     """Delete a job and its history."""
-    drop_job(draft, require_job(draft, command.job_id))
+    remove_definition(draft, command.job_id)
     draft.record("cron", command.job_id, "deleted")
 
 
 def set_job_paused(draft: Draft, command: command_pb2.SetJobPaused) -> None:
-    """Pause or resume a job."""
-    job = require_job(draft, command.job_id)
-    if job.paused == command.paused:
-        return
-    if not command.paused:
+    """Pause or resume a job, or all copies of one that runs on every machine."""
+    if machine_job := MACHINE_JOBS.of(draft).get(command.job_id):
+        MACHINE_JOBS.put(draft, replace(machine_job, paused=command.paused))
+    for job in launching_jobs(draft, command.job_id):
+        if job.paused != command.paused:
+            _toggle_pause(draft, job)
+
+
+def _toggle_pause(draft: Draft, job: CronJob) -> None:
+    pauses = not job.paused
+    if not pauses:
         job = skip_until_now(draft, job, JOB_PAUSED)
-    put_job(draft, replace(job, paused=command.paused, generation=draft.index))
-    if command.paused:
+    put_job(draft, replace(job, paused=pauses, generation=draft.index))
+    if pauses:
         cancel_unstarted(draft, job.id, JOB_PAUSED)
-    draft.record("cron", job.id, "paused" if command.paused else "resumed")
+    draft.record("cron", job.id, "paused" if pauses else "resumed")
 
 
 def assign_jobs(draft: Draft, command: command_pb2.AssignJobs) -> None:

@@ -37,10 +37,18 @@ from coordinator.common.model.cluster import ON_HOLD, ON_HOLD_ADVICE
 from coordinator.common.model.cron import CronJob, Launch, LaunchAttempt, LaunchState, LaunchTrigger
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.core.machine.draft import Draft
+from coordinator.features.cron.launches.job_workers import is_gone
 from coordinator.features.cron.launches.retries import should_retry_loss
 from coordinator.features.cron.machine.rewind import launch_time_ms
 from coordinator.features.cron.machine.skipped import move_watermark, pause_reason
-from coordinator.features.cron.machine.tables import LAUNCH_TIMES, LAUNCHES, put_job, put_launch, require_job
+from coordinator.features.cron.machine.tables import (
+    LAUNCH_TIMES,
+    LAUNCHES,
+    job_of_launch,
+    put_job,
+    put_launch,
+    require_job,
+)
 from coordinator.features.cron.scheduler.overlap import OverlapAction, evaluate_overlap
 
 OUTPUT_BYTES_MAX = 64 * 1024
@@ -155,7 +163,7 @@ def _next_attempt(draft: Draft, launch: Launch, worker: str, reason: str = "") -
         not_before_ms=WallMs(0),
     )
     # This is stored with the attempt, so that its worker and every leader agree on it even if the job is edited.
-    spec = require_job(draft, launch.job_id).spec
+    spec = job_of_launch(draft, launch.job_id).spec
     outlasts_lease = draft.cluster_version >= 2 and not should_retry_loss(spec, committed)
     return replace(committed, timeout_without_lease_s=spec.timeout_s if outlasts_lease else 0.0)
 
@@ -330,8 +338,10 @@ def decline_launch(draft: Draft, command: command_pb2.DeclineLaunch) -> None:
     launch = _require_attempt(draft, command.job_id, command.scheduled_at_unix_ms, command.attempt)
     if launch.state is not LaunchState.COMMITTED:
         raise Refused(RefusalReason.STALE, f"{_describe(launch)} is {launch.state.name.lower()}: it cannot be declined")
+    if command.is_undelivered and not is_gone(draft.nodes.get(launch.worker)):
+        raise Refused(RefusalReason.STALE, f"{launch.worker} is back, and may have received {_describe(launch)}")
     declined = replace(launch, worker="", state=LaunchState.WAITING, reason=command.reason)
-    pause = pause_reason(draft.settings, require_job(draft, launch.job_id))
+    pause = pause_reason(draft.settings, job_of_launch(draft, launch.job_id))
     if launch.cancel_reason:
         reason = launch.cancel_reason
         ended = replace(declined, state=LaunchState.CANCELLED, reason=reason, finished_ms=draft.time_ms)

@@ -9,6 +9,7 @@ from coordinator.common.model import ClusterSettings
 from coordinator.common.model.cron import LaunchState
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.core.machine.draft import Draft
+from coordinator.features.cron.machine.deletion import sweep_deleted_job
 from coordinator.features.cron.machine.launches import cancel_launch, cancel_unstarted, lose_launch
 from coordinator.features.cron.machine.skipped import ALL_PAUSED, skip_until_now
 from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, put_job
@@ -59,3 +60,4 @@ def end_open_launches(draft: Draft) -> None:
             lose_launch(draft, lost)
         else:
             cancel_launch(draft, command_pb2.CancelLaunch(job_id=job_id, scheduled_at_unix_ms=at_ms, reason=OPEN))
+        sweep_deleted_job(draft, job_id)

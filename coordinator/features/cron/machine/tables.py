@@ -36,6 +36,10 @@ class JobChanged(RowChanged[CronJob]):
     """A job was created, updated or deleted."""
 
 
+class IdleJobChanged(RowChanged[CronJob]):
+    """A row that launches nothing changed, in MACHINE_JOBS or DELETED_JOBS."""
+
+
 class LaunchChanged(RowChanged[Launch]):
     """A launch was created or updated. Pruning emits no event, so `after` is never None."""
 
@@ -63,6 +67,14 @@ def _loop_of(job: CronJob) -> Loop | None:
 
 
 JOBS: Table[str, CronJob] = Table("jobs", lambda job: job.id, job_to_proto, job_from_proto, JobChanged)
+MACHINE_JOBS: Table[str, CronJob] = Table(
+    "machine_jobs", lambda job: job.id, job_to_proto, job_from_proto, IdleJobChanged
+)
+"""The jobs with `every_machine`. Only their copies in JOBS launch. Invariant: no id is in both tables."""
+DELETED_JOBS: Table[str, CronJob] = Table(
+    "deleted_jobs", lambda job: job.id, job_to_proto, job_from_proto, IdleJobChanged
+)
+"""Deleted jobs that still have dispatched launches (deletion.py). Invariant: no id is also in JOBS."""
 LAUNCHES: Table[LaunchKey, Launch] = Table(
     "launches", lambda launch: launch.key, launch_to_proto, launch_from_proto, LaunchChanged, _sorted_launch_keys
 )
@@ -85,6 +97,29 @@ def require_job(source: State | Draft, job_id: str) -> CronJob:
     return job
 
 
+def find_definition(source: State | Draft, job_id: str) -> CronJob | None:
+    """Return a job, also one that runs on every machine."""
+    return JOBS.of(source).get(job_id) or MACHINE_JOBS.of(source).get(job_id)
+
+
+def definitions(state: State) -> dict[str, CronJob]:
+    """Return the jobs that somebody has defined, by id. That leaves out the machines' copies."""
+    jobs = (*JOBS.of(state).values(), *MACHINE_JOBS.of(state).values())
+    return {job.id: job for job in jobs if not job.parent}
+
+
+def launching_jobs(source: State | Draft, job_id: str) -> list[CronJob]:
+    """Return a job or, if it runs on every machine, its copies by id. Raises Refused if it does not exist."""
+    if job_id not in MACHINE_JOBS.of(source):
+        return [require_job(source, job_id)]
+    return sorted((job for job in JOBS.of(source).values() if job.parent == job_id), key=lambda job: job.id)
+
+
+def job_of_launch(source: State | Draft, job_id: str) -> CronJob:
+    """Return the job of a stored launch, even if it has been deleted."""
+    return JOBS.of(source).get(job_id) or DELETED_JOBS.of(source)[job_id]
+
+
 def put_job(draft: Draft, job: CronJob) -> None:
     """Insert or replace a job, and set its `generation` to the current log index if the job changed."""
     if job.generation != draft.index and job != JOBS.of(draft).get(job.id):
@@ -98,21 +133,16 @@ def _index_loop(draft: Draft, job_id: str, loop: Loop | None) -> None:
         LOOPS.store(draft, loops.set(job_id, loop) if loop else loops.delete(job_id))
 
 
-def drop_job(draft: Draft, job: CronJob) -> None:
-    """Delete a job and its launches."""
+def drop_job(draft: Draft, job: CronJob, kept_ms: Collection[WallMs] = ()) -> None:
+    """Delete a job and its launches, except those of the scheduled times `kept_ms`."""
     JOBS.delete(draft, job.id)
     _index_loop(draft, job.id, None)
-    times = LAUNCH_TIMES.of(draft)
-    if job.id in times:
-        with LAUNCHES.of(draft).mutate() as launches:
-            for time_ms in times[job.id]:
-                _count(draft, launches.pop((job.id, time_ms)), -1)
-            LAUNCHES.store(draft, launches.finish())
-        LAUNCH_TIMES.store(draft, times.delete(job.id))
+    if times := LAUNCH_TIMES.of(draft).get(job.id):
+        drop_launches(draft, job.id, set(times).difference(kept_ms))
 
 
 def drop_launches(draft: Draft, job_id: str, times: Collection[WallMs]) -> None:
-    """Delete some of a job's launches, which must have ended."""
+    """Delete some of a job's launches."""
     for time_ms in times:
         _count(draft, LAUNCHES.of(draft)[(job_id, time_ms)], -1)
         LAUNCHES.store(draft, LAUNCHES.of(draft).delete((job_id, time_ms)))

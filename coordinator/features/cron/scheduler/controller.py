@@ -265,7 +265,7 @@ class CronControl:
                     if job is not None:
                         touched[job.id] = None
                     if before is not None and after is None:
-                        actions += self._launches.forget_job(at, before.id)
+                        actions += self._launches.forget_job(event.state, before.id)
                     elif before is not None and after is not None:
                         actions += self._launches.recall(at, before, after)
                         if affects_launches(before, after):

@@ -11,9 +11,10 @@ transitions. A leader can therefore stop after any command, and the next evaluat
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import NamedTuple
 
 from coordinator.api.v1.alert_types_pb2 import (
@@ -29,6 +30,7 @@ from coordinator.common.config.sections.alerts import AlertSettings
 from coordinator.common.model import NodeState
 from coordinator.common.model.options import DAY_S
 from coordinator.core.machine.state import State
+from coordinator.fleet.monitoring.alerts.cron_jobs import FAILING_RULE, channel_of, output_lines
 from coordinator.fleet.monitoring.alerts.machine import ALERTS, GROUPS, SILENCES
 from coordinator.fleet.monitoring.alerts.messages import TEST_RULE, firing_message, resolved_message
 from coordinator.fleet.monitoring.alerts.rules import effective_rules
@@ -78,6 +80,9 @@ class Evaluation:
             yield list(self._update_alerts(name, observe(self.rules[name]) if name in self.rules else {}))
         urls = self._settings.urls
         routes = {(channel, name) for name, rule in self.rules.items() for channel in rule.channels if channel in urls}
+        if job_rule := self.rules.get(FAILING_RULE):
+            named = {channel for subject in self._alerts[FAILING_RULE] for channel in self._channels(job_rule, subject)}
+            routes.update((channel, FAILING_RULE) for channel in named if channel in urls)
         for channel, name in sorted({*routes, *self._groups}):
             group = self._groups.get((channel, name), AlertGroup(channel=channel, rule=name))
             if channel not in urls and group.outbox and self._has_passed(group.queued_unix_ms, UNCONFIGURED_MS):
@@ -102,6 +107,11 @@ class Evaluation:
             if inhibitor and inhibitor.fired_unix_ms:
                 return "inhibited", name
         return "firing", ""
+
+    def _channels(self, rule: AlertRule, subject: str) -> Sequence[str]:
+        """Return who hears of an alert. A cron job's own channel counts only once it is configured."""
+        own = channel_of(self._state, subject) if rule.name == FAILING_RULE else ""
+        return [own] if own and own in self._settings.urls else rule.channels
 
     def _has_passed(self, since_ms: int, wait_ms: float) -> bool:
         # A timestamp from a clock that was far ahead must not suspend alerting until that time.
@@ -150,14 +160,16 @@ class Evaluation:
     def _notify(self, group: AlertGroup) -> QueueNotification | None:
         """Return the notification that is due for a group, if any."""
         rule, notified = self.rules.get(group.rule, AlertRule()), set(group.subjects)
-        alerts = self._alerts[group.rule] if group.channel in rule.channels else {}
+        all_alerts = self._alerts[group.rule].items()
+        alerts = {subject: alert for subject, alert in all_alerts if group.channel in self._channels(rule, subject)}
         unmuted = {subject for subject, alert in alerts.items() if self.status(alert)[0] == "firing"}
         # Muting a notified alert does not resolve it.
         current = unmuted | {subject for subject in notified & alerts.keys() if alerts[subject].fired_unix_ms}
         ended = {subject: self._end_reasons.get((group.rule, subject), "") for subject in notified - current}
         if ended and not current:
             # A condition that is false may hold again in a moment. Waiting turns any flapping into one incident.
-            may_return = group.channel in rule.channels and not set(ended.values()) - {"", IS_FALSE}
+            is_routed = any(group.channel in self._channels(rule, subject) for subject in ended)
+            may_return = is_routed and not set(ended.values()) - {"", IS_FALSE}
             if may_return and not self._has_passed(group.queued_unix_ms, self._settings.group_interval_s * 1_000):
                 return None
             return resolved_message(group.channel, group.rule, ended)
@@ -172,7 +184,8 @@ class Evaluation:
         if is_early and not self._is_urgent(group, [alerts[subject] for subject in unmuted - notified]):
             return None
         firing = [alerts[subject] for subject in sorted(current)]
-        message = firing_message(group.channel, rule, firing, ended, current - notified if notified else ())
+        new = current - notified if notified else ()
+        message = firing_message(group.channel, rule, firing, ended, new, partial(output_lines, self._state))
         message.is_early = is_early
         return message
 

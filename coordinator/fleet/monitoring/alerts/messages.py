@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import UTC, datetime
 
 from coordinator.api.v1.alert_types_pb2 import Alert, AlertRule, Notification, QueueNotification
@@ -15,16 +15,25 @@ LINES_MAX = 10
 
 
 def firing_message(
-    channel: str, rule: AlertRule, alerts: Sequence[Alert], ended: Mapping[str, str], new: Collection[str] = ()
+    channel: str,
+    rule: AlertRule,
+    alerts: Sequence[Alert],
+    ended: Mapping[str, str],
+    new: Collection[str] = (),
+    output_of: Callable[[str], Sequence[str]] = lambda subject: (),
 ) -> QueueNotification:
-    """Describe a rule's firing alerts, the `new` subjects first, and those that ended since the previous message."""
-    firing = [
-        f"{'NEW ' if alert.subject in new else ''}{alert.subject}: {alert.cause and f'{alert.cause}; '}{alert.values} "
-        f"at {datetime.fromtimestamp(alert.fired_unix_ms / 1_000, UTC):%F %T} UTC"
-        + (", no data now" if alert.no_data_since_unix_ms else "")
-        for alert in sorted(alerts, key=lambda alert: alert.subject not in new)
-    ]
-    lines = [rule.summary, f"Condition: {rule.condition}", *_shorten(firing), *_ended_lines(ended)]
+    """Describe a rule's firing alerts, the `new` subjects first, and those that ended since the previous message.
+
+    `output_of` returns the lines to quote below a subject.
+    """
+    ordered = sorted(alerts, key=lambda alert: alert.subject not in new)
+    firing = []
+    for alert in ordered[:LINES_MAX]:
+        firing.append(_firing_line(alert, is_new=alert.subject in new))
+        firing += [f"  | {line}" for line in output_of(alert.subject)]
+    if len(ordered) > LINES_MAX:
+        firing.append(f"and {len(ordered) - LINES_MAX} more")
+    lines = [rule.summary, f"Condition: {rule.condition}", *firing, *_ended_lines(ended)]
     notification = Notification(
         channel=channel,
         rule=rule.name,
@@ -47,6 +56,14 @@ def channel_test_message(channel: str, now_ms: int) -> QueueNotification:
     body = f"This is a test of channel {channel}. No action is needed."
     notification = Notification(channel=channel, rule=TEST_RULE, severity="info", title="Test alert", body=body)
     return QueueNotification(notification=notification, subjects=["cluster"], at_unix_ms=now_ms)
+
+
+def _firing_line(alert: Alert, *, is_new: bool) -> str:
+    return (
+        f"{'NEW ' if is_new else ''}{alert.subject}: {alert.cause and f'{alert.cause}; '}{alert.values} "
+        f"at {datetime.fromtimestamp(alert.fired_unix_ms / 1_000, UTC):%F %T} UTC"
+        + (", no data now" if alert.no_data_since_unix_ms else "")
+    )
 
 
 def _ended_lines(ended: Mapping[str, str]) -> list[str]:

@@ -9,6 +9,7 @@ from coordinator.common.metrics.expression import Expression, parse
 from coordinator.common.metrics.registry import CLUSTER, METRICS, Subject, parse_scope
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.core.machine.state import State
+from coordinator.fleet.monitoring.alerts.cron_jobs import FAILING_RULE, failure_causes
 from coordinator.fleet.monitoring.alerts.evaluation import ConditionResult
 from coordinator.fleet.monitoring.alerts.machine import ALERTS
 from coordinator.fleet.monitoring.monitor import Monitor
@@ -26,6 +27,8 @@ def observe(
     except InvalidRequest:
         # Another release accepted the rule. `clusterctl status` reports it.
         return {}
+    if rule.name == FAILING_RULE and scope == "cluster" and state.cluster_version >= 3:
+        return _observe_jobs(state, monitor.evaluate(condition, CLUSTER))
     subjects = {f"{scope}/{each.name}" if each.name else scope: each for each in monitor.subjects(scope)}
     if scope != "node":  # A class, stage or pool that is no longer in use has no values at all.
         alerted = (name for rule_name, name in ALERTS.of(state) if rule_name == rule.name)
@@ -43,6 +46,15 @@ def observe(
         elif (rule.name, name) in ALERTS.of(state) and _has_sources(monitor, condition, subject):
             observations[name] = _IDLE
     return observations
+
+
+def _observe_jobs(state: State, holds: bool | None) -> dict[str, ConditionResult]:
+    """Turn the result for the cluster into one for each failing job."""
+    if holds is None:
+        return {}
+    alerted = {subject: _FALSE for rule_name, subject in ALERTS.of(state) if rule_name == FAILING_RULE}
+    causes = failure_causes(state) if holds else {}
+    return alerted | {subject: ConditionResult(True, cause) for subject, cause in causes.items()}
 
 
 def _has_sources(monitor: Monitor, condition: Expression, subject: Subject) -> bool:

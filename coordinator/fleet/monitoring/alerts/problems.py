@@ -10,6 +10,7 @@ from coordinator.common.model import NodeState, WallMs
 from coordinator.common.model.formatting import format_duration, format_names
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Problem
+from coordinator.features.cron.machine.tables import definitions
 from coordinator.fleet.monitoring.alerts.evaluation import CLUSTER, ConditionResult, Evaluation
 from coordinator.fleet.monitoring.alerts.machine import ALERTS
 from coordinator.fleet.monitoring.alerts.observation import observe
@@ -67,6 +68,7 @@ def alert_problems(state: State, monitor: Monitor, settings: AlertSettings, now_
             is_critical = rules[name].severity == "critical" and not is_silenced
             yield Problem(_describe(rules[name], cause, subjects, is_silenced), is_critical)
     used_channels = {channel for rule in evaluation.rules.values() for channel in rule.channels}
+    used_channels.update(job.spec.alert_channel for job in definitions(state).values())
     for channel in sorted(settings.urls.keys() - used_channels):
         advice = f"rename it to one of {', '.join(STANDARD_CHANNELS)}, or list it in a rule's channels"
         yield Problem(f"alert channel {channel} gets no alerts, because no rule names it; {advice}", is_critical=False)

@@ -453,7 +453,7 @@ _BUILT_IN = (
     _rule("cron_runs_missed", "cron_missed > 0", "cluster", 0, "Cron runs were missed. See `clusterctl cron history`."),
     # With catch-up, runs are only recorded as missed once a worker is available again.
     _rule("cron_jobs_stalled", "cron_stalled > 0", "cluster", 5, "Cron jobs cannot run. See `clusterctl cron list`."),
-    _rule("cron_jobs_failing", "cron_failing > 0", "cluster", 0, "A cron job has failed. See `clusterctl status`."),
+    _rule("cron_jobs_failing", "cron_failing > 0", "cluster", 0, "A cron job has failed. See `clusterctl cron logs`."),
     _rule("backup_too_old", "backup_overdue > 0", "cluster", 15, "No recent backup exists. See `clusterctl status`."),
     _rule("users_near_limit", "users_near_limit > 0", "cluster", 5, "A user is almost full. See `clusterctl status`."),
     _rule(

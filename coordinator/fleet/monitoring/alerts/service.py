@@ -17,6 +17,7 @@ from coordinator.common.metrics.registry import SCOPES
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Call, Master, require_leader
+from coordinator.fleet.monitoring.alerts.cron_jobs import SUBJECT_PREFIX
 from coordinator.fleet.monitoring.alerts.evaluation import Evaluation
 from coordinator.fleet.monitoring.alerts.machine import ALERTS, GROUPS
 from coordinator.fleet.monitoring.alerts.messages import RESOLVED, TEST_RULE, channel_test_message
@@ -116,5 +117,7 @@ def _check_silence(silence: Silence, state: State) -> None:
         raise InvalidRequest(f"the silence's pattern or comment is too long; use at most {TEXT_LENGTH_MAX} characters")
     if not any(fnmatch.fnmatchcase(name, silence.rule) for name in effective_rules(state)):
         raise InvalidRequest(f"no alert rule matches {silence.rule!r}; see `clusterctl alerts rules`")
-    if silence.subject != "cluster" and not silence.subject.startswith(("*", *(f"{scope}/" for scope in SCOPES))):
-        raise InvalidRequest(f'invalid subject {silence.subject!r}; use "cluster", "pool/NAME", "node/ID" or "*"')
+    prefixes = ("*", SUBJECT_PREFIX, *(f"{scope}/" for scope in SCOPES))
+    if silence.subject != "cluster" and not silence.subject.startswith(prefixes):
+        advice = 'use "cluster", "pool/NAME", "node/ID", "job/ID" or "*"'
+        raise InvalidRequest(f"invalid subject {silence.subject!r}; {advice}")

@@ -62,6 +62,8 @@ EVERY_OPTION = CronJobSpec(
     cpu_s_max=2.5,
     open_files_max=64,
     required_labels=(("disk", "nvme"),),
+    every_machine=True,
+    alert_channel="billing",
     jitter_s=30.0,
     overlap=OverlapPolicy.CANCEL_PREVIOUS,
     overlap_limit=3,
@@ -322,7 +324,7 @@ class TestJobFiles:
         (tmp_path / "a.json").write_text(
             '[{"id": "a", "schedule": "* * * * *", "command": ["true"], "overlap": "allow", "timeout_s": 5}]'
         )
-        jobs = [load_jobs(tmp_path / name) for name in ("a.toml", "a.yaml", "a.json")]
+        jobs = [load_jobs(tmp_path / name).jobs for name in ("a.toml", "a.yaml", "a.json")]
         assert jobs[0] == jobs[1] == jobs[2]
         assert jobs[0][0].overlap is OverlapPolicy.ALLOW
         assert jobs[0][0].catch_up is CatchUpPolicy.LATEST
@@ -333,9 +335,9 @@ class TestJobFiles:
         view = records.CronJobView(
             job=records.CronJob(spec=from_proto(records.CronJobSpec, job_spec_to_proto(EVERY_OPTION)), owner="w1")
         )
-        assert parse_jobs(to_plain(view), "shown") == [EVERY_OPTION]
-        assert parse_jobs(to_plain(records.ListJobsResponse(jobs=[view])), "listed") == [EVERY_OPTION]
-        assert parse_jobs(to_plain(view)["job"], "job") == [EVERY_OPTION]
+        assert parse_jobs(to_plain(view), "shown").jobs == [EVERY_OPTION]
+        assert parse_jobs(to_plain(records.ListJobsResponse(jobs=[view])), "listed").jobs == [EVERY_OPTION]
+        assert parse_jobs(to_plain(view)["job"], "job").jobs == [EVERY_OPTION]
 
     def test_sample_job_sets_every_option(self) -> None:
         """The tests here cannot miss a new option, except those that exclude `command`."""
@@ -348,7 +350,7 @@ class TestJobFiles:
         config = ClusterConfig(cron=CronSettings(jobs=(EVERY_OPTION,)))
         for complete in (False, True):
             text = render(config, complete=complete)
-            assert parse_jobs(tomllib.loads(text), "cluster.toml", toml=text) == [EVERY_OPTION]
+            assert parse_jobs(tomllib.loads(text), "cluster.toml", toml=text).jobs == [EVERY_OPTION]
 
     def test_all_errors_are_reported_together(self) -> None:
         """All errors in a file are reported at once, each with its job, the value and the accepted values."""
@@ -406,7 +408,7 @@ retry = "sometimes"
 
     def test_keys_at_the_wrong_level_are_refused(self) -> None:
         """A key at the wrong level is not silently ignored."""
-        with pytest.raises(ConfigError, match=r"jobs.yaml: unknown key time_zone; only `jobs` is allowed"):
+        with pytest.raises(ConfigError, match=r"jobs.yaml: unknown key time_zone; only `jobs`, `set` and `prune`"):
             parse_jobs({"jobs": [], "time_zone": "Europe/Berlin"}, "jobs.yaml")
 
     def test_file_that_cannot_be_read(self, tmp_path: Path) -> None:

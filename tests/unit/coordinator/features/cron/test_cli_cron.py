@@ -376,7 +376,7 @@ class TestCommands:
 def test_a_misspelled_job_table_is_refused(tmp_path: Path, table: str) -> None:
     """Ignoring the table would let --prune delete its jobs. The other sections of cluster.toml are accepted."""
     reference, path = ROOT / "cluster.toml", tmp_path / "jobs.toml"
-    assert load_jobs(reference)
+    assert load_jobs(reference).jobs
     path.write_text(f'{reference.read_text()}\n[[{table}]]\nid = "hidden"\n')
     with pytest.raises(ConfigError, match="unknown key"):
         load_jobs(path)

@@ -208,7 +208,7 @@ def test_recreated_job_keeps_its_first_scheduled_time() -> None:
     harness.assign("tick", "w1", "w2")
     assert harness.launch(1).key == dropped.key
     harness.report("w1", report_of(dropped, LaunchState.CANCELLED, has_started=False))
-    assert [(order.node_id, order.launch.attempt) for order in harness.orders] == [("w1", 1), ("w1", 1), ("w2", 2)]
+    assert [(order.node_id, order.launch.attempt) for order in harness.orders] == [("w1", 1), ("w2", 2)]
 
 
 def _recall_of(harness: CronHarness, reason: str) -> StopLaunch:

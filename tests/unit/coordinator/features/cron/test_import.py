@@ -50,7 +50,7 @@ def times(expression: str, count: int) -> list[datetime]:
 def convert(directory: Path, text: str, *options: str) -> tuple[list[CronJobSpec], Result]:
     result = CliRunner().invoke(cli, ["cron", "import", "-", *options], input=text, catch_exceptions=False)
     (directory / "jobs.yaml").write_text(result.stdout)
-    return load_jobs(directory / "jobs.yaml"), result
+    return load_jobs(directory / "jobs.yaml").jobs, result
 
 
 @pytest.mark.parametrize(

@@ -35,4 +35,4 @@ def test_a_merged_key_can_be_overridden(tmp_path: Path) -> None:
     """YAML merge keys are not duplicates."""
     path = tmp_path / "jobs.yaml"
     path.write_text(f"- &base {{{JOB}}}\n- {{<<: *base, id: b}}")
-    assert [job.id for job in load_jobs(path)] == ["a", "b"]
+    assert [job.id for job in load_jobs(path).jobs] == ["a", "b"]

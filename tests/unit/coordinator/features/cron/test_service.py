@@ -176,7 +176,8 @@ async def test_prune_deletes_only_api_jobs_missing_from_the_request(service: Cro
 
 async def test_the_api_changes_no_job_that_would_be_changed_back(service: CronService, master: OneMaster) -> None:
     """A job of cluster.toml can only be paused, or applied unchanged. An app's job can be replaced, but not deleted."""
-    await master.run(apply_job=command_pb2.ApplyJob(spec=spec("configured"), source="config"))
+    configured = spec("configured", retry=types_pb2.RETRY_POLICY_NEVER)
+    await master.run(apply_job=command_pb2.ApplyJob(spec=configured, source="config"))
     await master.run(apply_job=command_pb2.ApplyJob(spec=spec("loop"), source="app"))
     with pytest.raises(Refused, match=r"cluster\.toml.*cron pause configured"):
         await apply_jobs(service, spec("other"), spec("configured", timeout_s=5))

@@ -1,0 +1,64 @@
+"""The rules that keep job sets apart. Pure.
+
+Applying a set changes and prunes only its own jobs. The set "default" is stored as an empty string.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Sequence
+
+from coordinator.common.model.cron import API_SOURCE, DEFAULT_SET, HOST_LABEL, CronJob, CronJobSpec
+from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.model.formatting import format_names
+
+_CRON_VARIABLES = ("HOME", "PATH", "SHELL")
+"""An import may add cron's defaults for these, so they do not tell two jobs apart."""
+
+
+def check_same_set(stored: CronJob | None, job_set: str) -> None:
+    """Raise Refused if applying `job_set` would take the stored job from another set."""
+    if stored is not None and stored.source == API_SOURCE and stored.job_set != job_set:
+        raise Refused(
+            RefusalReason.PRECONDITION,
+            f"job {stored.id!r} belongs to the set {stored.job_set or DEFAULT_SET}, not {job_set or DEFAULT_SET}; "
+            f"use another id, or move it by first running `clusterctl cron delete {stored.id}`",
+        )
+
+
+def check_no_doubles(specs: Sequence[CronJobSpec], job_set: str, stored: Iterable[CronJob]) -> None:
+    """Raise Refused if another set already runs one of a named set's commands on the same host."""
+    if not job_set:
+        return
+    by_work: defaultdict[Hashable, list[CronJobSpec]] = defaultdict(list)
+    for spec in specs:
+        if spec.command:
+            by_work[_work_of(spec)].append(spec)
+    others = (job for job in stored if job.source == API_SOURCE and job.job_set != job_set)
+    doubles = [job for job in others if any(_doubles(spec, job) for spec in by_work.get(_work_of(job.spec), ()))]
+    if doubles:
+        names = sorted(f"{job.id} (set {job.job_set or DEFAULT_SET})" for job in doubles)
+        raise Refused(
+            RefusalReason.PRECONDITION,
+            f"the set {job_set} would run commands twice, because these jobs already run them at the same times: "
+            f"{format_names(names)}; first delete those with `clusterctl cron delete`",
+        )
+
+
+def _work_of(spec: CronJobSpec) -> Hashable:
+    variables = tuple(pair for pair in spec.environment if pair[0] not in _CRON_VARIABLES)
+    return spec.schedule, spec.command, variables, spec.secret_files, spec.secret_variables
+
+
+def _doubles(spec: CronJobSpec, other: CronJob) -> bool:
+    """Return whether a job with the same work would do it as the same user on the same host."""
+    if other.spec.user not in ("", spec.user):
+        return False
+    if other.spec.working_directory not in ("", spec.working_directory):
+        return False
+    labels, other_labels = dict(spec.required_labels), dict(other.spec.required_labels)
+    if any(other_labels.get(name, value) != value for name, value in labels.items()):
+        return False
+    if not other.job_set:
+        return True  # Imports without a set have no host, so the job may be this host's.
+    return all(each.every_machine or HOST_LABEL in dict(each.required_labels) for each in (spec, other.spec))

@@ -1,0 +1,22 @@
+"""The labels by which cron jobs choose this worker."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from coordinator.common.config.settings import WorkerSettings
+from coordinator.common.model.cron import HOST_LABEL, ROOT_ALLOWED, ROOT_LABEL, local_hostname
+
+
+def takes_root_jobs(settings: WorkerSettings) -> bool:
+    """Return whether this worker can and may run a job with root's privileges. Without confinement, all have them."""
+    return sys.platform != "win32" and os.geteuid() == 0 and (settings.allow_root_jobs or not settings.confine)
+
+
+def job_labels(settings: WorkerSettings) -> dict[str, str]:
+    """Return the labels by which jobs choose a shard worker."""
+    labels = {HOST_LABEL: local_hostname(), **dict(settings.labels)}
+    if takes_root_jobs(settings):
+        labels[ROOT_LABEL] = ROOT_ALLOWED
+    return labels
