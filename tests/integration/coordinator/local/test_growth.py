@@ -108,12 +108,14 @@ class Fleet:
         """Follow the guide. A machine that runs must stop by itself."""
         assert machine.process is not None
         was_running = machine.process.poll() is None
+        masters_before = len(self.client.status().masters)
         removal = ["machines", "remove", machine.host]
         if was_running:
             assert "add --drain" in self.clusterctl(machine, *removal).stderr
         done = self.clusterctl(machine, *removal, "--drain")
         assert done.returncode == 0, done.stderr
         assert "clusterctl tokens revoke serve-" in " ".join(done.stdout.split())
+        assert ("is a standby" in " ".join(done.stdout.split())) == (masters_before == 3)
         if was_running:
             assert machine.process.wait(WAIT_S) == 0
             assert "was removed from the cluster; erase" in machine.log.read_text()

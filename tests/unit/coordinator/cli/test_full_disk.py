@@ -14,6 +14,7 @@ MIB = 1 << 20
 def problem_with(monkeypatch: pytest.MonkeyPatch, data: Path, free_bytes: int) -> str:
     """Return the problem of a master m1 whose large disk has this much space."""
     monkeypatch.setattr(full_disk, "measure_space", lambda _: (free_bytes, 512 * MIB))
+    monkeypatch.setattr(full_disk, "SERVICE_DATA_DIRECTORY", data / "service")
     return full_disk.full_disk_problem(replace(config_without_cluster(), data_directory=str(data)))
 
 
@@ -23,6 +24,12 @@ def test_only_a_local_master_on_a_full_disk_is_blamed(monkeypatch: pytest.Monkey
     (tmp_path / "m1").mkdir()
     assert problem_with(monkeypatch, tmp_path, 400 * MIB) == ""
     assert problem_with(monkeypatch, tmp_path, 0).startswith(f"the disk of {tmp_path / 'm1'} is full")
+
+
+def test_the_services_directory_is_checked_too(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """The configuration of a master with its own account does not name it."""
+    (directory := tmp_path / "service" / "m1").mkdir(parents=True)
+    assert problem_with(monkeypatch, tmp_path, 0).startswith(f"the disk of {directory} is full")
 
 
 def test_a_private_directory_is_measured_from_outside(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
