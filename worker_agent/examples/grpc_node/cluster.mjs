@@ -8,6 +8,7 @@ import { loadSync } from "@grpc/proto-loader";
 
 const PACKAGE = "coordinator.v1";
 const ATTEMPT_MS = 5_000;
+const SILENCE_MS = 5_000; // Five missed heartbeats.
 const GIVE_UP_MS = 120_000;
 const BACKOFF_MS_MIN = 100;
 const BACKOFF_MS_MAX = 2_000;
@@ -35,7 +36,13 @@ function isRetried(error, detail) {
   return RETRIED.includes(status);
 }
 
-/** A connection to one master or worker. Every call has a deadline, because a frozen daemon never answers. */
+function isNewerMap(map, current) {
+  if (map.shards.length === 0) return false; // A heartbeat.
+  // A restored cluster has a new id, and its generations may be lower.
+  return map.cluster_id !== current?.cluster_id || BigInt(map.generation) > BigInt(current.generation);
+}
+
+/** A connection to one master or worker. Every call has a time limit, because a frozen daemon never answers. */
 class Daemon {
   constructor({ api, address, credentials, serverName }) {
     this.api = api;
@@ -58,9 +65,29 @@ class Daemon {
     return this.client.makeServerStreamRequest(...this.#callArguments(service, method, request));
   }
 
-  #callArguments(service, method, request) {
+  /** Yields the messages of an endless stream. Throws when it ends, or is silent for too long. */
+  async *follow(service, method, request) {
+    const stream = this.client.makeServerStreamRequest(...this.#callArguments(service, method, request, Infinity));
+    stream.on("error", () => {}); // Cancelling reports an error after the loop has stopped listening.
+    const silent = errorOf({ status: "UNAVAILABLE", message: `${method} was silent for ${SILENCE_MS} ms` });
+    const startTimer = () => setTimeout(() => stream.destroy(silent), SILENCE_MS);
+    let timer = startTimer();
+    try {
+      for await (const message of stream) {
+        clearTimeout(timer); // The time that the caller takes is not silence.
+        yield message;
+        timer = startTimer();
+      }
+      throw errorOf({ status: "UNAVAILABLE", message: `${method} ended` });
+    } finally {
+      clearTimeout(timer);
+      stream.cancel();
+    }
+  }
+
+  #callArguments(service, method, request, timeoutMs = ATTEMPT_MS) {
     const { path, requestSerialize, responseDeserialize } = this.api[`${PACKAGE}.${service}`][method];
-    return [path, requestSerialize, responseDeserialize, request, { deadline: Date.now() + ATTEMPT_MS }];
+    return [path, requestSerialize, responseDeserialize, request, { deadline: Date.now() + timeoutMs }];
   }
 }
 
@@ -93,6 +120,31 @@ export class Cluster {
         if (!isRetried(error, detail) || Date.now() + delayMs > giveUpAt) throw error;
         console.error(`retrying after: ${error.message}`);
         await sleep(delayMs);
+      }
+    }
+  }
+
+  /** Yields the shard map, and then each newer one. It goes from master to master through any outage. */
+  async *watchShards() {
+    let current;
+    let backoffMs = BACKOFF_MS_MIN;
+    for (let index = 0; ; index++) {
+      const masters = [...new Set([...this.masters, ...(current?.masters ?? [])])];
+      const master = this.#daemon("master", masters[index % masters.length]);
+      try {
+        for await (const map of master.follow("ClusterService", "WatchShards", {})) {
+          backoffMs = BACKOFF_MS_MIN;
+          if (!isNewerMap(map, current)) continue;
+          current = map;
+          yield map;
+        }
+      } catch (error) {
+        // During a rolling upgrade, another master may already have the method.
+        const isTooOld = error.code === grpc.status.UNIMPLEMENTED;
+        if (!isTooOld && !isRetried(error, this.#detailOf(error))) throw error;
+        console.error(`trying the next master after: ${error.message}`);
+        await sleep(Math.random() * backoffMs);
+        backoffMs = Math.min(2 * backoffMs, BACKOFF_MS_MAX);
       }
     }
   }

@@ -121,6 +121,26 @@ def test_an_invalid_request_is_not_retried(cluster: Cluster) -> None:
     assert "Error: 3 INVALID_ARGUMENT" in done.stderr
 
 
+def test_the_watch_gets_the_next_map_when_its_master_is_frozen(cluster: Cluster) -> None:
+    """The guide's watcher leaves a silent master, and hears of a split from another."""
+    variables = {"CHECKOUT": str(ROOT), "CLUSTER": cluster.config.name, "MASTERS": master_addresses(cluster)}
+    command = ["bash", "-ec", "exec " + block("calling/grpc.md", "Follow the shard map")]
+    leader = cluster.wait_leader()
+    others = cluster.client([each for each in cluster.master_ids if each != leader], timeout_s=WAIT_S)
+    with subprocess.Popen(command, env=os.environ | variables, stdout=subprocess.PIPE, text=True) as node:
+        try:
+            maps = map(json.loads, node.stdout)
+            first = next(maps)
+            with failed(cluster, leader, "freeze"):
+                cluster.wait_leader(other_than=leader)
+                halves = others.shards.split(int(min(first["primaries"])))
+                later = next(each for each in maps if str(halves.lower_shard_id) in each["primaries"])
+        finally:
+            node.kill()
+    assert int(later["generation"]) > int(first["generation"])
+    assert set(first["primaries"].values()) <= {view.node.grpc_address for view in others.nodes.list().nodes}
+
+
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 def test_it_survives_the_loss_of_the_leader_and_the_primary(cluster: Cluster, fault: str) -> None:
     assert run(["wait", "--wait-timeout", "60"]) == 0
