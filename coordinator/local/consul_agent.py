@@ -8,8 +8,10 @@ from __future__ import annotations
 import contextlib
 import http.client
 import json
+import re
 import shutil
 import socket
+import subprocess
 import sys
 import time
 from collections.abc import Sequence
@@ -25,6 +27,8 @@ DEFAULT_PORTS = (8500, 8300, 8301)
 """Consul's standard HTTP, server and gossip ports, where its own tools look for it."""
 START_TIMEOUT_S = 30.0
 REQUEST_TIMEOUT_S = 5.0
+GRPC_TLS_SINCE = (1, 14)
+"""From this version, a server also binds port 8503. Earlier versions reject the key that turns it off."""
 
 
 def consul_get(access: ConsulAccess, path: str) -> object:
@@ -59,6 +63,15 @@ def _request(access: ConsulAccess, method: str, path: str) -> object:
         raise LocalError(f"cannot reach Consul at {access} ({error}); start it, or correct its address") from None
 
 
+def unused_ports(version_output: str) -> list[str]:
+    """Return the names of the ports to turn off, given the output of `consul version`."""
+    names = ["serf_wan", "dns", "grpc"]
+    version = re.search(r"Consul v?(\d+)\.(\d+)", version_output)
+    if version and (int(version[1]), int(version[2])) >= GRPC_TLS_SINCE:
+        names.append("grpc_tls")
+    return names
+
+
 class ConsulAgent(Daemon):
     """A Consul server. Use it as a context manager to start and stop it.
 
@@ -91,12 +104,13 @@ class ConsulAgent(Daemon):
 
     def start(self) -> None:
         """Start Consul unless it is running, and wait until it accepts registrations. Raises LocalError."""
+        data = self.directory / "data"
         settings = {
             "node_name": self.id,
             "bind_addr": "127.0.0.1",
             "client_addr": "127.0.0.1",
-            "data_dir": str(self.directory / "data"),
-            "ports": self._ports | dict.fromkeys(("serf_wan", "dns", "grpc"), -1),  # -1 disables a port.
+            "data_dir": str(data),
+            "ports": self._ports | dict.fromkeys(unused_ports(self._version_output()), -1),  # -1 disables a port.
             "performance": {"raft_multiplier": 1},  # The timing of `-dev`: there is no network latency.
             "leave_on_terminate": False,
             "skip_leave_on_interrupt": True,
@@ -104,6 +118,8 @@ class ConsulAgent(Daemon):
         }
         self.directory.mkdir(parents=True, exist_ok=True)
         self.config.write_text(json.dumps(settings, indent=2))
+        # Consul refuses to start if this file is a week old, to protect its peers from stale data. It has no peers.
+        (data / "server_metadata.json").unlink(missing_ok=True)
         try:
             super().start()
             self._wait_ready()
@@ -114,6 +130,14 @@ class ConsulAgent(Daemon):
     def get(self, path: str) -> object:
         """Fetch JSON from an API path such as `/v1/agent/self`."""
         return consul_get(ConsulAccess(self.address), path)
+
+    def _version_output(self) -> str:
+        command = [str(self._binary), "version"]
+        try:
+            done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=START_TIMEOUT_S)
+        except (OSError, subprocess.TimeoutExpired) as error:
+            raise LocalError(f"cannot run {self._binary} ({error}); install Consul again") from None
+        return done.stdout.decode(errors="replace")
 
     def _wait_ready(self) -> None:
         deadline_s = time.monotonic() + START_TIMEOUT_S

@@ -66,8 +66,8 @@ ANTI_ENTROPY_PERIOD_S = 3.0
 REQUEST_TIMEOUT_S = 2.0
 STOP_TIMEOUT_S = 2.0
 QUERY_INTERVAL_S = 0.1
-POLL_WAIT_S = 30.0
-"""How long a blocking query waits for a change."""
+POLL_WAIT_S = 25.0
+"""How long a blocking query waits for a change. Consul adds up to 1/16, and 1.22.4 drops a reply after 30 s."""
 CHECK_TIMEOUT_S = 1.0
 DEREGISTER_AFTER_S = 3600.0
 """Consul deregisters a daemon that has been critical for this long."""

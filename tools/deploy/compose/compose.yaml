@@ -156,10 +156,13 @@ services:
 
   consul:
     <<: *service
-    image: hashicorp/consul:1.21
+    image: hashicorp/consul:2.1
     # Only on loopback: Consul has no ACLs, and programs in a sandbox may reach the host's public address.
     ports: ["127.0.0.1:8500:8500"]
-    command: consul agent -server -ui -bootstrap-expect=1 -node=consul -client=0.0.0.0 -data-dir=/consul/data
+    # By default, a server that was off for a week refuses to start, even if it is the only one.
+    command: >-
+      consul agent -server -ui -bootstrap-expect=1 -node=consul -client=0.0.0.0 -data-dir=/consul/data
+      -hcl='server_rejoin_age_max="87600h"'
     volumes: ["consul_data:/consul/data"]
 
   redis:

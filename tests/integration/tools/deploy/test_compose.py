@@ -64,6 +64,7 @@ def host(network: Network) -> Host:
     host.run(f"mkdir -p ~/.docker/cli-plugins; ln -s {require_program(COMPOSE)} ~/.docker/cli-plugins")
     host.run("cp -r --parents tools/deploy /srv; rm -f /srv/tools/deploy/compose/.env")
     host.run("sed -i /keepalive_min_timeout/d /srv/tools/deploy/compose/nginx.conf")  # Debian's nginx is too old.
+    host.run("sed -i /server_rejoin_age_max/d /srv/tools/deploy/compose/compose.yaml")  # So is its Consul.
     host.directory = "/srv"
     host.environment |= {"FLEET_IMAGE": "my-agent", "FLEET_APP": "my_agent:app"}
     host.environment["COMPOSE_FILE"] = "/srv/tools/deploy/compose/compose.yaml"
