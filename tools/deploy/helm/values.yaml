@@ -20,6 +20,10 @@ config: ""
 # Never run two masters, or two workers, on one node. Turn it off to try the chart on fewer than three nodes.
 antiAffinity: true
 
+# An upgrade that replaces the masters or the workers is refused while only some of them are ready. To force it, set
+# this to the number in the error. It applies to that one revision of the release.
+forceRevision: 0
+
 # Empty for the default class.
 storageClass: ""
 

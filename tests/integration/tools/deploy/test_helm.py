@@ -102,6 +102,33 @@ def test_an_upgrade_keeps_the_scheme_or_asks_for_it(kubernetes_api: KubernetesAp
     assert "--set gateway.tls=false" in helm(*upgrade, "fleet").stderr
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("role", ["master", "worker"])
+def test_an_upgrade_stops_no_second_pod(kubernetes_api: KubernetesApi, role: str) -> None:
+    """It is refused only if it replaces the pods of a set that is partly ready, and the override works once."""
+    namespace = f"degraded-{role}"
+    kubernetes_api.create_namespace(namespace)
+    upgrade = ["upgrade", "--install", f"--kubeconfig={kubernetes_api.kubeconfig}", "-n", namespace, "--reuse-values"]
+    other = "workers" if role == "master" else "masters"
+
+    def refusal(values: str, *, ready: int | None = None) -> str:
+        if ready is not None:
+            status = f"/apis/apps/v1/namespaces/{namespace}/statefulsets/fleet-{role}/status"
+            kubernetes_api.request("PATCH", status, {"status": {"replicas": 3, "readyReplicas": ready}})
+        done = helm(*upgrade, f"--set={values}", "fleet")
+        return done.stderr if done.returncode else ""
+
+    assert not refusal("image=agent:1,sandbox.allowed=false")
+    assert not refusal("image=agent:2", ready=0)
+    assert not refusal(f"{other}.resources.limits.memory=8Gi", ready=2)
+    error = refusal("image=agent:3")
+    assert f"only 2 of 3 pods of fleet-{role} are ready" in error
+    assert "--set forceRevision=4 " in error
+    assert not refusal("image=agent:3,forceRevision=4")
+    assert "--set forceRevision=5 " in refusal("image=agent:4")
+    assert not refusal("image=agent:4", ready=3)
+
+
 @pytest.fixture(scope="module")
 def node(network: Network) -> Host:
     """A node on which the guide has installed the chart, twice."""

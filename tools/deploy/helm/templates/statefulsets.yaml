@@ -1,104 +1,38 @@
 {{- range $role, $own := dict "master" .Values.masters "worker" .Values.workers }}
 {{- $component := list $ $role }}
 {{- $name := printf "%s-%s" $.Release.Name $role }}
+{{- $pod := include "fleet.statefulPod" $component }}
+{{- $checksum := fromYaml $pod | toJson | sha256sum }}
+{{- with lookup "apps/v1" "StatefulSet" $.Release.Namespace $name }}
+  {{- $replacesPods := ne $checksum (dig "metadata" "annotations" "checksum/pod" "" .) }}
+  {{- $ready := dig "status" "readyReplicas" 0 . | int }}
+  {{- $wanted := int .spec.replicas }}
+  {{- /* With no ready pod, as after an installation with a wrong image, there is nothing to protect. */}}
+  {{- $isDegraded := and (gt $ready 0) (lt $ready $wanted) }}
+  {{- /* The override names one revision, because --reuse-values would keep a flag on for every later upgrade. */}}
+  {{- $isForced := eq (int $.Values.forceRevision) $.Release.Revision }}
+  {{- if and $replacesPods $isDegraded (not $isForced) }}
+    {{- $problem := printf "only %d of %d pods of %s are ready, and this upgrade could stop another" $ready $wanted $name }}
+    {{- fail (printf "%s; wait for them, or add --set forceRevision=%d if it is the repair" $problem $.Release.Revision) }}
+  {{- end }}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {{- include "fleet.metadata" $component | nindent 2 }}
+  annotations:
+    # It tells the next upgrade whether that replaces the pods.
+    checksum/pod: {{ quote $checksum }}
 spec:
   replicas: {{ $own.replicas }}
   serviceName: {{ $name }}
-  # No master is ready before a majority runs. Updates still replace one pod at a time.
+  # No master is ready before a majority runs. With this policy, an update replaces the pods one at a time from the
+  # last, even while an earlier one is down. It ignores the disruption budget too, hence the check above.
   podManagementPolicy: Parallel
   minReadySeconds: 10
   selector:
     matchLabels: {{- include "fleet.labels" $component | nindent 6 }}
-  template:
-    metadata:
-      labels: {{- include "fleet.labels" $component | nindent 8 }}
-        {{- if eq $role "worker" }}
-        fleet-coordinator/gateway: {{ $.Release.Name | quote }}
-        {{- end }}
-      annotations:
-        checksum/config: {{ sha256sum $.Values.config | quote }}
-        kubectl.kubernetes.io/default-container: {{ $role }}
-    spec: {{- include "fleet.pod" $component | nindent 6 }}
-      {{- if eq $role "master" }}
-      serviceAccountName: {{ $name }}
-      {{- end }}
-      {{- if $.Values.antiAffinity }}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {{- include "fleet.labels" $component | nindent 18 }}
-      {{- end }}
-      initContainers:
-        # Only this container sees the other pods' keys. The daemon renews its own copy.
-        - name: certificates
-          {{- include "fleet.container" $component | nindent 10 }}
-          command:
-            - sh
-            - -ec
-            - |
-              seed() {
-                [ -d "$2" ] && return
-                [ -f "/seed/$1.crt" ] || { echo "no $1.crt in the Secret; run clusterctl init kubernetes"; exit 1; }
-                install -D -m 600 -t "$2.new" /seed/authority.* "/seed/$1".*
-                sync "$2.new"/*
-                mv "$2.new" "$2"
-              }
-              seed "{{ $role }}-$POD" /data/certificates
-              {{- if eq $role "master" }}
-              seed operator-admin /data/operator
-              {{- end }}
-          env:
-            - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-          volumeMounts:
-            - {name: data, mountPath: /data}
-            - {name: seed, mountPath: /seed, readOnly: true}
-      containers:
-        - name: {{ $role }}
-          {{- include "fleet.container" $component | nindent 10 }}
-          {{- if eq $role "master" }}
-          command: [coordinator]
-          ports:
-            - {name: grpc, containerPort: 7101}
-            - {name: peer, containerPort: 7151}
-            - {name: http, containerPort: 7201}
-          {{- include "fleet.probes" "/health" | nindent 10 }}
-          {{- else }}
-            {{- include "fleet.sandbox" $ | nindent 12 }}
-          {{- include "fleet.worker" $component | nindent 10 }}
-          {{- end }}
-          env:
-            - {name: CLUSTER_CONFIG, value: /config/cluster.toml}
-            - {name: CLUSTER__CLUSTER__NAME, value: {{ quote $.Release.Name }}}
-            - {name: CLUSTER__PLACEMENT__REPLICAS, value: {{ quote $.Values.shardReplicas }}}
-            - {name: CLUSTER__STATE__MIN_IN_SYNC, value: {{ quote $.Values.minInSync }}}
-            - {name: CLUSTER__WORKER__APP, value: {{ quote $.Values.app }}}
-            - {name: CLUSTER__WORKER__GATEWAY_TLS, value: {{ include "fleet.gatewayTls" $ | quote }}}
-            - {name: CLUSTER__TASKS__HASH_SEED, value: {{ int64 $.Values.hashSeed | quote }}}
-            - {name: CLUSTER__WORKER__STEP_GRACE_S, value: {{ quote $.Values.stepGraceSeconds }}}
-            - {name: CLUSTER__WORKER__STOP_GRACE_S, value: {{ quote $.Values.stopGraceSeconds }}}
-            - {name: CLUSTER__SANDBOX__MEMORY_BYTES_MAX, value: {{ int64 $.Values.sandbox.memoryBytesMax | quote }}}
-            - {name: CLUSTER__PROVISIONER__KIND, value: kubernetes}
-            - {name: CLUSTER__PROVISIONER__POD_TEMPLATE, value: {{ $.Release.Name }}-instance}
-            {{- if eq $role "master" }}
-            - {name: CLUSTER_CERTIFICATES, value: /data/operator}
-            - {name: COORDINATOR_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            {{- else }}
-            - {name: WORKER_AGENT_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            {{- end }}
-          volumeMounts:
-            - {name: data, mountPath: /data}
-            - {name: config, mountPath: /config, readOnly: true}
-            - {name: tmp, mountPath: /tmp}
-      volumes:
-        - {name: config, configMap: {name: {{ $.Release.Name }}-config}}
-        - {name: seed, secret: {secretName: {{ $name }}-certificates}}
-        - {name: tmp, emptyDir: {}}
+  template: {{- $pod | nindent 4 }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:
