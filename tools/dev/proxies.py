@@ -13,6 +13,7 @@ from typing import IO
 
 from coordinator.fleet.tasks.edge.model import Backend, Edge
 from coordinator.fleet.tasks.edge.render import RENDERERS
+from coordinator.fleet.tasks.edge.render.traefik import UPLOAD_OPTION
 from coordinator.local.daemons import program
 from coordinator.local.local_cluster import wait_until
 from coordinator.local.ports import free_ports
@@ -110,7 +111,7 @@ class Proxy:
             "haproxy": f"-W -f agents.conf -p pid -n {self._connections_max}",
             "traefik": (
                 f"--entrypoints.agents.address={self.address} --providers.file.filename={shlex.quote(str(self.file))} "
-                "--global.checknewversion=false"
+                f"{UPLOAD_OPTION} --global.checknewversion=false"
             ),
         }[self.name]
         return self._process(self._executable, *shlex.split(arguments))

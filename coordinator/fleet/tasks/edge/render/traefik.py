@@ -9,6 +9,9 @@ import yaml
 from coordinator.fleet.tasks.edge.model import CRITICAL_HEADER, CRITICAL_PATHS, WATCHED_HEADER, Backend, Edge
 from coordinator.fleet.tasks.edge.render.common import ENTRANCE_CONNECT_S, IDLE_CONNECTIONS, NOTICE, scheme
 
+UPLOAD_OPTION = "--entrypoints.agents.transport.respondingTimeouts.readTimeout=1h"
+"""Traefik's default ends an upload after 60 s. Only the static configuration can change that."""
+
 
 def render_traefik(edge: Edge) -> str:
     """Render a dynamic configuration for Traefik 3's file provider."""
@@ -32,7 +35,7 @@ def render_traefik(edge: Edge) -> str:
     if edge.certificate:
         certificate = {"certFile": edge.certificate, "keyFile": edge.certificate}
         document["tls"] = {"stores": {"default": {"defaultCertificate": certificate}}}
-    command = f"traefik --entrypoints.agents.address={edge.listen} --providers.file.filename=FILE.yml"
+    command = f"traefik --entrypoints.agents.address={edge.listen} {UPLOAD_OPTION} --providers.file.filename=FILE.yml"
     return f"# {NOTICE} Run:\n# {command}\n{yaml.safe_dump(document, sort_keys=False)}"
 
 

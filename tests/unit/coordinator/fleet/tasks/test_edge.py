@@ -11,6 +11,7 @@ from coordinator.fleet.tasks.edge.model import CRITICAL_PATHS, Backend, Edge, se
 from coordinator.fleet.tasks.edge.render.arr import render_arr
 from coordinator.fleet.tasks.edge.render.haproxy import find_old_relays, render_haproxy
 from coordinator.fleet.tasks.edge.render.nginx import render_nginx
+from coordinator.fleet.tasks.edge.render.traefik import render_traefik
 from worker_agent import App
 from worker_agent.channels import Phone
 
@@ -105,6 +106,12 @@ def test_haproxy_takes_over_the_relays_of_0_1_0_once() -> None:
     new = render_haproxy(Edge(select(a={}), old_relays=find_old_relays(old)))
     assert f"    bind {relay}\n" in new
     assert find_old_relays(new) == ()
+
+
+def test_the_command_for_traefik_allows_slow_uploads() -> None:
+    """By default, it would end a request whose body takes over 60 s."""
+    command = render_traefik(Edge(select(a={}))).splitlines()[1].split()
+    assert "--entrypoints.agents.transport.respondingTimeouts.readTimeout=1h" in command
 
 
 def test_haproxy_names_the_gateways_and_not_the_caller_s_host() -> None:
