@@ -33,6 +33,7 @@ def open_bucket(url: str, option: str, timeout_s: float, retries_max: int = 0) -
         parts.hostname,
         prefix=parts.path.strip("/") or None,
         config=options,  # type: ignore[arg-type]  # The pattern of the option allows only known keys.
+        disable_bulk_delete=True,  # Objects are deleted one at a time, and some stores lack the bulk call.
         client_options={"allow_http": True, "timeout": timedelta(seconds=timeout_s)},
         retry_config={"max_retries": retries_max},
     )
