@@ -17,6 +17,9 @@ from coordinator.common.model.extras import requires_extra
 
 CONNECTIONS_MAX = 4
 """Connections from one handler process to one server."""
+LOCK_TIMEOUT_S = 5.0
+"""How long a write to the disk waits for other processes. Python's default for SQLite's own lock is the same."""
+LOCK_POLL_S = 0.002
 SWEEP_EVERY = 100
 """A SQL store deletes expired rows once in this many writes."""
 
@@ -179,7 +182,11 @@ class PostgresStore(_SqlStore):
 
 
 class DiskStore(_SqlStore):
-    """A SQLite file that the handler processes of one worker share. A corrupt file is discarded."""
+    """A SQLite file that the handler processes of one worker share. A corrupt file is discarded.
+
+    Every statement but a SELECT holds a file lock. SQLite's own locks let one process write while another checkpoints,
+    which before 3.51.3 can lose a committed transaction (the WAL-reset bug).
+    """
 
     def __init__(self, path: Path, bytes_max: int) -> None:
         super().__init__(1)
@@ -199,25 +206,35 @@ class DiskStore(_SqlStore):
         return sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
 
     def _prepare(self, connection: Any) -> None:
-        from filelock import FileLock  # Slow to import, and most apps never get here.
-
         # SQLite does not wait for its own lock when two processes enable WAL at once.
-        with FileLock(f"{self._path}.lock"):
+        with self._write_lock():
             connection.executescript(f"PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; {_SCHEMA}")
         connection.execute("PRAGMA secure_delete = ON")
 
     def _execute(self, connection: Any, statement: str, parameters: tuple[object, ...]) -> Any:
+        if statement.startswith("SELECT"):
+            return connection.execute(statement, parameters)
+        with self._write_lock():
+            if statement == _PUT:
+                self._make_room(connection)
+            return connection.execute(statement, parameters)
+
+    def _write_lock(self) -> contextlib.AbstractContextManager[object]:
+        from filelock import FileLock  # Slow to import, and most apps never get here.
+
+        return FileLock(f"{self._path}.lock").acquire(timeout=LOCK_TIMEOUT_S, poll_interval=LOCK_POLL_S)
+
+    def _make_room(self, connection: Any) -> None:
         def used_bytes() -> int:
             names = ("page_count", "freelist_count", "page_size")
             pages, free, page_bytes = (int(connection.execute(f"PRAGMA {name}").fetchone()[0]) for name in names)
             return (pages - free) * page_bytes
 
-        while statement == _PUT and used_bytes() > self._bytes_max:
+        while used_bytes() > self._bytes_max:
             if not connection.execute(
                 "DELETE FROM fleet_cache WHERE rowid = (SELECT min(rowid) FROM fleet_cache)"
             ).rowcount:
                 break
-        return connection.execute(statement, parameters)
 
     def _run_blocking(self, statement: str, parameters: tuple[object, ...]) -> Any:
         try:

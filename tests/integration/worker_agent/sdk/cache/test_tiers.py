@@ -11,6 +11,7 @@ from typing import Any
 
 import psutil
 import pytest
+from filelock import FileLock
 
 from coordinator.common.config.sdk import CacheSettings
 from coordinator.common.config.settings import ClusterConfig
@@ -290,6 +291,20 @@ async def test_disk_is_bounded_and_survives_corruption(tmp_path: Path) -> None:
     assert [await store.get("0"), await store.get("45")] == [None, bytes(100_000)]
     await store.close()
     assert path.stat().st_size < 1.2 * (1 << 20)
+
+
+async def test_only_reads_of_the_disk_overlap_another_writer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A write during another process's checkpoint can be lost in SQLite before 3.51.3."""
+    monkeypatch.setattr("worker_agent.common.cache.stores.LOCK_TIMEOUT_S", 0.01)
+    store = DiskStore(tmp_path / "entries.db", bytes_max=1 << 20)
+    await store.put("key", b"value", DAY_S)
+    with FileLock(tmp_path / "entries.db.lock"):
+        assert await store.get("key") == b"value"
+        with pytest.raises(TimeoutError):
+            await store.delete("key")
+    await store.delete("key")
+    assert await store.get("key") is None
+    await store.close()
 
 
 @pytest.mark.full
