@@ -59,6 +59,8 @@ def channel_options() -> Options:
         # Despite its name, this is the timeout of one attempt. Abandoning one costs a busy peer a handshake.
         ("grpc.min_reconnect_backoff_ms", HANDSHAKE_TIMEOUT_MS),
         ("grpc.max_reconnect_backoff_ms", 1_000),
+        # A peer may return at another IP address. By default, a failing channel looks its name up only every 30 s.
+        ("grpc.dns_min_time_between_resolutions_ms", 1_000),
         # Cluster traffic must not go through an HTTP proxy configured in the environment.
         ("grpc.enable_http_proxy", 0),
     ]

@@ -32,15 +32,14 @@ from coordinator.common.model.errors import (
     Unreachable,
 )
 from coordinator.common.rpc.call_batcher import CallBatcher
-from coordinator.common.rpc.channels import FAILED_IDLE_S, channel_options, release_closed_channels
+from coordinator.common.rpc.channel_pool import ChannelPool
 from coordinator.common.rpc.digests import LeaderDigests
 from coordinator.common.rpc.errors import client_closed, translate_rpc_errors
 from coordinator.common.rpc.forks import check_not_forked
 from coordinator.common.rpc.outcomes import CallOutcome
 from coordinator.common.rpc.retry import WAIT_S_FIRST, WAIT_S_MAX, RetryBudget, can_wait, may_retry
-from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import Backoff
-from coordinator.common.tls.credentials import Credentials, open_channel
+from coordinator.common.tls.credentials import Credentials
 
 CONNECT_TIMEOUT_S = 1.5
 UNREACHABLE_AFTER_S = 2.0
@@ -79,6 +78,10 @@ class MasterLink:
         return stub
 
 
+def _make_link(address: str, channel: aio.Channel) -> MasterLink:
+    return MasterLink(address, channel, cluster_pb2_grpc.ClusterServiceStub(channel))
+
+
 type Method[Request, Response] = Callable[[MasterLink], aio.UnaryUnaryMultiCallable[Request, Response]]
 """Selects an RPC, for example `lambda link: link.cluster.GetStatus`."""
 
@@ -103,23 +106,15 @@ class Masters:
         self.timeout_s = timeout_s
         self.digests = LeaderDigests()
         """The leader's cache digests. A worker updates them from its session; other clients receive none."""
-        self._credentials = credentials
         self._rng = rng or random.Random()
         self._budget = RetryBudget()
-        self._links: dict[str, MasterLink] = {}
-        self._generation = 0
-        self._retired: list[MasterLink] = []
-        """Connections with an earlier certificate. They stay open for the calls in progress."""
+        self._links = ChannelPool(credentials, _make_link, closes_unused=True)
         self._preferred = self.addresses[0]
-        self._used: set[str] = set()
-        """The addresses passed to `connect` since `_close_failed` last ran. Their channels are kept open."""
-        self._sweep: asyncio.TimerHandle | None = None
-        self._closing = BackgroundTasks()
 
     @property
     def is_connected(self) -> bool:
         """Whether a connection to any master is open."""
-        return any(link.channel.get_state() is grpc.ChannelConnectivity.READY for link in self._links.values())
+        return self._links.is_connected
 
     def learn(self, addresses: Sequence[str]) -> None:
         """Prefer these masters from now on. Keep the initial addresses too, which may be a proxy's or outside a NAT."""
@@ -128,11 +123,7 @@ class Masters:
 
     async def close(self) -> None:
         """Close all connections."""
-        links, self._retired = [*self._links.values(), *self._retired], []
-        self._links.clear()
-        if self._sweep is not None:
-            self._sweep.cancel()
-        await asyncio.gather(*(link.channel.close() for link in links), *self._closing)
+        await self._links.close()
 
     async def call[Request, Response](
         self, method: Method[Request, Response], request: Request, timeout_s: float | None = None
@@ -163,7 +154,7 @@ class Masters:
     async def any(self) -> MasterLink:
         """Return a connection to a responsive master. Raises the same errors as `call`."""
         await self.call(lambda link: link.cluster.GetMaster, cluster_pb2.GetMasterRequest())
-        return self._links.get(self._preferred) or await self.connect(self._preferred, self.timeout_s)
+        return self._links.get(self._preferred)
 
     @staticmethod
     async def _attempt[Request, Response](
@@ -174,17 +165,8 @@ class Masters:
 
     async def connect(self, address: str, timeout_s: float) -> MasterLink:
         """Connect to one master. Raise Unreachable if that fails or exceeds CONNECT_TIMEOUT_S."""
-        if self._credentials and (generation := self._credentials.generation()) != self._generation:
-            self._retired += self._links.values()
-            self._links, self._generation = {}, generation
         check_not_forked()
-        self._used.add(address)
         link = self._links.get(address)
-        if link is None:
-            self._sweep = self._sweep or asyncio.get_running_loop().call_later(FAILED_IDLE_S, self._close_failed)
-            channel = open_channel(address, channel_options(), self._credentials)
-            link = MasterLink(address, channel, cluster_pb2_grpc.ClusterServiceStub(channel))
-            self._links[address] = link
         if link.channel.get_state() is grpc.ChannelConnectivity.READY:
             return link
         try:
@@ -198,14 +180,6 @@ class Masters:
         except TimeoutError:
             raise Unreachable(f"timed out connecting to {address}") from None
         return link
-
-    def _close_failed(self) -> None:
-        for address in self._links.keys() - self._used:
-            if self._links[address].channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-                closing = self._closing.spawn(self._links.pop(address).channel.close())
-                closing.add_done_callback(lambda _: release_closed_channels())
-        self._used.clear()
-        self._sweep = asyncio.get_running_loop().call_later(FAILED_IDLE_S, self._close_failed) if self._links else None
 
     def prefer(self, address: str) -> None:
         """Send later calls to this master first, because it has just responded."""

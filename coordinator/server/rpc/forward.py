@@ -3,7 +3,7 @@
 A forwarded call keeps the caller's deadline and carries the metadata `coordinator-forwarded: <id>`. A non-leader
 rejects such a call with NotLeader instead of forwarding it again, which prevents loops.
 
-Each master keeps one channel to every other master. Channels live as long as the daemon.
+Each master keeps one channel to every other master.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from grpc import aio
 from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError, NoLeader, NotLeader, OutcomeUnknown, Unreachable
-from coordinator.common.rpc.channels import channel_options
+from coordinator.common.rpc.channel_pool import ChannelPool
 from coordinator.common.rpc.errors import error_of
 from coordinator.common.rpc.outcomes import CallOutcome
-from coordinator.common.tls.credentials import Credentials, open_channel
+from coordinator.common.tls.credentials import Credentials
 from coordinator.core.serving import Call
 from coordinator.server.rpc.context import LEADER_POLL_S, LEADER_WAIT_S, MasterContext, time_left_s
 
@@ -34,13 +34,11 @@ class MasterChannels:
     """Channels to the other masters, opened when first used."""
 
     def __init__(self, config: Callable[[], ClusterConfig], credentials: Credentials | None) -> None:
-        self._credentials = credentials
         self._config = config
-        self._channels: dict[str, aio.Channel] = {}
-        """By address."""
-        self._generation = 0
-        self._retired: list[aio.Channel] = []
-        """Connections with an earlier certificate. They stay open for the calls in progress."""
+        # Closing a used channel takes a garbage collection, which could stall Raft.
+        self._channels: ChannelPool[aio.Channel] = ChannelPool(
+            credentials, lambda _, channel: channel, closes_unused=False
+        )
 
     def address(self, master_id: str) -> str:
         """Return a master's gRPC host:port, or an empty string for an unknown id."""
@@ -52,20 +50,13 @@ class MasterChannels:
 
     def channel(self, master_id: str) -> aio.Channel:
         """Return the channel to a master. Raises Unreachable if this one has not heard of it."""
-        if self._credentials and (generation := self._credentials.generation()) != self._generation:
-            self._retired += self._channels.values()
-            self._channels, self._generation = {}, generation
         if not (address := self.address(master_id)):
             raise Unreachable(f"the address of master {master_id} is not known yet; try again")
-        if address not in self._channels:
-            self._channels[address] = open_channel(address, channel_options(), self._credentials)
-        return self._channels[address]
+        return self._channels.get(address)
 
     async def close(self) -> None:
         """Close all channels."""
-        channels, self._retired = [*self._channels.values(), *self._retired], []
-        self._channels.clear()
-        await asyncio.gather(*(channel.close() for channel in channels))
+        await self._channels.close()
 
     async def get_master(self, master_id: str) -> cluster_pb2.Master:
         """Fetch a master's status. Raises CoordinatorError on failure or after MASTER_TIMEOUT_S."""
