@@ -64,6 +64,7 @@ nav:
           - concepts/ring.md
           - deploy/joining.md
           - operate/cron.md
+          - operate/crontabs.md
       - Tutorial: tutorial.md
       - moving.md
   - Build:

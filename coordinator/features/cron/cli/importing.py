@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from typing import Any
 
 import click
 import yaml
@@ -12,49 +13,130 @@ from coordinator.common.config.schema import to_table
 from coordinator.common.console.output import echo, yaml_text
 from coordinator.common.console.session import Command, Session, pass_session
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.options import check_id
 from coordinator.common.schedule.parser import load_zone
+from coordinator.features.cron.cli.crontab_origin import OriginOptions, find_origin
 from coordinator.features.cron.importing.conversion import Conversion
-from coordinator.features.cron.importing.crontab import convert_crontab
+from coordinator.features.cron.importing.crontab import Origin, Placement, convert_crontab
+from coordinator.features.cron.importing.entries import read_entries
 from coordinator.features.cron.importing.kubernetes import convert_manifests
+
+_MANIFEST = re.compile(r"\A\s*\{|^(apiVersion|kind):", re.MULTILINE)
 
 
 @click.command("import", cls=Command)
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path))
-@click.option("--time-zone", default="UTC", show_default=True, help="Time zone of schedules that do not name one.")
+@click.option("--host", metavar="NAME", help="The machine that the crontab comes from. Default: this one.")
+@click.option("--user", metavar="NAME", help="The account that the crontab belongs to. Default: this one.")
 @click.option("--system", is_flag=True, help="The crontab has a user field. Implied for etc/crontab and cron.d/*.")
+@click.option(
+    "--on",
+    type=click.Choice([placement.value for placement in Placement]),
+    help="Run the crontab's jobs on its host (the default), on any one machine, or on every machine.",
+)
+@click.option("--set", "job_set", metavar="NAME", help="The set of the jobs. Default for a crontab: HOST-USER.")
+@click.option(
+    "--time-zone", help="Time zone of schedules that name none. Default: this machine's, or UTC for Kubernetes."
+)
 @pass_session
-def import_jobs(session: Session, file: Path, time_zone: str, system: bool) -> None:
+def import_jobs(
+    session: Session,
+    file: Path,
+    host: str | None,
+    user: str | None,
+    system: bool,
+    on: str | None,
+    job_set: str | None,
+    time_zone: str | None,
+) -> None:
     """Convert a crontab or Kubernetes CronJobs to a job file.
 
-    Prints the file for `cron apply` and needs no cluster. Whatever cannot be converted is named on standard error. The
-    exit status is 1 if an entry was skipped.
+    Prints the file for `cron apply` and needs no cluster. Applying a crontab's file replaces the jobs that were
+    imported from that crontab before. Whatever cannot be converted is named on standard error. The exit status is 1 if
+    an entry was skipped.
 
     \b
     Examples:
-      crontab -l | clusterctl cron import - --time-zone Europe/Vienna > jobs.yaml
+      crontab -l | clusterctl cron import - > jobs.yaml
+      clusterctl cron import web1.txt --host web1 --user ann > web1.yaml
+      clusterctl cron import /etc/crontab --on every > system.yaml
       kubectl get cronjobs -o yaml | clusterctl cron import - > jobs.yaml
     """
-    load_zone(time_zone)
-    conversion = _convert(file, time_zone, system)
-    jobs = [to_table(job) for job in conversion.jobs.values()]
-    session.show({"jobs": list(jobs)}, lambda: yaml_text({"jobs": jobs}))
-    for warning in conversion.warnings:
-        echo(f"warning: {warning}", err=True)
-    for entry in conversion.skipped:
-        echo(f"skipped {entry}", err=True)
-    if conversion.skipped:
-        raise click.exceptions.Exit(1)
+    if time_zone is not None:
+        load_zone(time_zone)
+    if job_set is not None and (advice := check_id(job_set)):
+        raise InvalidRequest(f"invalid --set {job_set!r}; {advice}")
+    text = _read(file)
+    header: dict[str, Any]
+    if _MANIFEST.search(text):
+        for option, value in {"--host": host, "--user": user, "--system": system, "--on": on}.items():
+            if value:
+                raise InvalidRequest(f"{option} applies to crontabs, not to Kubernetes manifests; remove it")
+        conversion = _convert_manifests(text, file, time_zone or "UTC")
+        header = {"set": job_set} if job_set else {}
+    else:
+        entries = read_entries(text)
+        options = OriginOptions(host=host, user=user, is_system=system, time_zone=time_zone, job_set=job_set)
+        origin = find_origin(file, entries, options)
+        placement = Placement(on) if on else Placement.HOST
+        echo(_describe(origin, placement), err=True)
+        conversion = convert_crontab(entries, origin, placement)
+        header = {"set": origin.job_set}
+        if conversion.skipped:
+            conversion.warnings.append(
+                "the file omits `prune: true`, which would delete the job of a skipped line, so jobs of edited or "
+                "removed lines can remain; fix or remove the skipped lines, or use `cron apply --prune`"
+            )
+        else:
+            header["prune"] = True
+    _print(session, header, conversion)
 
 
-def _convert(path: Path, time_zone: str, system: bool) -> Conversion:
+def _read(path: Path) -> str:
     try:
         with click.open_file(path, encoding="utf-8-sig") as file:
-            text = file.read()
-        if re.search(r"\A\s*\{|^(apiVersion|kind):", text, re.MULTILINE):
-            return convert_manifests(yaml.safe_load_all(text), time_zone)
-    except (UnicodeDecodeError, yaml.YAMLError) as error:
+            text: str = file.read()
+    except UnicodeDecodeError:
+        raise InvalidRequest(f"{_name(path)}: not UTF-8 text; give a crontab or Kubernetes manifests") from None
+    # A failed `crontab -l` or `ssh` prints nothing, and that must not become a file that deletes every job.
+    if not text.strip():
+        raise InvalidRequest(
+            f"{_name(path)} is empty; check the command that wrote it, "
+            "or import a crontab with only a comment to delete its jobs"
+        )
+    return text
+
+
+def _convert_manifests(text: str, path: Path, time_zone: str) -> Conversion:
+    try:
+        return convert_manifests(yaml.safe_load_all(text), time_zone)
+    except yaml.YAMLError as error:
         # The error's own message quotes the line, which may hold a secret.
         mark = getattr(error, "problem_mark", None)
-        problem = f"invalid YAML at line {mark.line + 1}" if mark else "not UTF-8 text"
-        raise InvalidRequest(f"{path}: {problem}; give a crontab or Kubernetes manifests") from None
-    return convert_crontab(text, time_zone, system or path.match("etc/crontab") or path.match("cron.d/*"))
+        problem = f"invalid YAML at line {mark.line + 1}" if mark else "invalid YAML"
+        raise InvalidRequest(f"{_name(path)}: {problem}; give a crontab or Kubernetes manifests") from None
+
+
+def _name(path: Path) -> str:
+    return "standard input" if str(path) == "-" else str(path)
+
+
+def _describe(origin: Origin, placement: Placement) -> str:
+    crontab = "a system crontab" if origin.user is None else f"the crontab of {origin.user}"
+    machines = {Placement.HOST: origin.host, Placement.ANY: "any one machine", Placement.EVERY: "every machine"}
+    return (
+        f"importing {crontab} on {origin.host} as set {origin.job_set}, "
+        f"in time zone {origin.time_zone}, to run on {machines[placement]}"
+    )
+
+
+def _print(session: Session, header: dict[str, Any], conversion: Conversion) -> None:
+    """Print the job file and the messages, and exit with status 1 if anything was skipped."""
+    document = header | {"jobs": [to_table(job) for job in conversion.jobs.values()]}
+    session.show(document, lambda: yaml_text(document))
+    for entry in conversion.skipped:
+        echo(f"skipped {entry}", err=True)
+    for warning in conversion.warnings:
+        echo(f"warning: {warning}", err=True)
+    if conversion.skipped:
+        raise click.exceptions.Exit(1)

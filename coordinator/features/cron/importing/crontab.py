@@ -1,66 +1,91 @@
-"""Convert a crontab, as described in crontab(5)."""
+"""Convert the entries of a crontab. An imported job does what cron did, or does not run."""
 
 from __future__ import annotations
 
+import enum
 import re
 import shlex
-from collections.abc import Mapping
-from pathlib import PurePosixPath
+from collections.abc import Sequence
+from dataclasses import dataclass
 
-from coordinator.common.model.cron import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
-from coordinator.common.model.keys import key_hash
+from coordinator.common.model.cron import HOST_LABEL, CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.features.cron.importing.conversion import NO_TIMEOUT_S, Conversion
+from coordinator.features.cron.importing.entries import Entry
+from coordinator.features.cron.importing.names import channel_name, job_ids
+from coordinator.features.cron.importing.shell import trailing_comment
 
-_VARIABLE = re.compile(r"""([A-Za-z_]\w*)\s*=\s*(["']?)(.*)\2""")
-_UNSUPPORTED_VARIABLES = {
-    "MAILTO": "output is not mailed; read it with `clusterctl cron logs`",
-    "RANDOM_DELAY": "set jitter_s instead",
-}
+CRON_PATH = "/usr/bin:/bin:/usr/sbin:/sbin:/usr/local/bin:/usr/local/sbin"
+"""Starts with cron's traditional PATH, so a name finds the same program. Newer crons also search the rest."""
+USER_NAME = re.compile(r"\w[\w.@-]*\$?")
+_CRON_OPTIONS = ("CRON_TZ", "RANDOM_DELAY")
+"""Variables that configure cron itself."""
+_UNESCAPED_PERCENT = re.compile(r"(?<!\\)%")
 
 
-def convert_crontab(text: str, time_zone: str, has_user_field: bool) -> Conversion:
-    """Convert every entry. `has_user_field` selects the format of /etc/crontab and /etc/cron.d."""
+class Placement(enum.Enum):
+    """The machines that run a crontab's jobs."""
+
+    HOST = "host"
+    ANY = "any"
+    EVERY = "every"
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """What a crontab's text does not say about it."""
+
+    host: str
+    user: str | None
+    """None for a system crontab, in which each entry names its user."""
+    time_zone: str
+    job_set: str
+
+
+def convert_crontab(entries: Sequence[Entry], origin: Origin, placement: Placement) -> Conversion:
+    """Convert every entry that has an equivalent job."""
     conversion = Conversion()
-    variables: dict[str, str] = {}
-    for number, line in enumerate(map(str.strip, text.splitlines()), start=1):
-        if not line or line.startswith("#"):
-            continue
-        if assignment := _VARIABLE.fullmatch(line):
-            name, _, value = assignment.groups()
-            if name == "CRON_TZ":
-                time_zone = value
-            elif name not in _UNSUPPORTED_VARIABLES:
-                variables[name] = value
-            elif value:
-                conversion.warnings.append(f"line {number}: {name} is ignored: {_UNSUPPORTED_VARIABLES[name]}")
-            continue
+    # Invalid entries are named too, so that a mistake in one line does not rename the job of another.
+    scripts = [_without_input(_user_and_script(entry, origin)[1]) for entry in entries]
+    for entry, job_id in zip(entries, job_ids(origin.job_set, scripts), strict=True):
+        location = f"line {entry.line_number}"
         try:
-            conversion.add(f"line {number}", _convert_entry(line, variables, time_zone, has_user_field))
+            conversion.add(location, _convert_entry(entry, job_id=job_id, origin=origin, placement=placement))
         except ValueError as error:
-            conversion.skipped.append(f"line {number}: {error}")
-    if any(not job.working_directory for job in conversion.jobs.values()):
-        conversion.warnings.append("jobs start in the worker's directory, not the user's home; set working_directory")
+            conversion.skipped.append(f"{location}: {error}")
+    if any(entry.variables.get("RANDOM_DELAY") for entry in entries):
+        conversion.warnings.append("RANDOM_DELAY is ignored; set jitter_s instead")
+    conversion.warnings += _setup_advice(list(conversion.jobs.values()))
     return conversion
 
 
-def _convert_entry(line: str, variables: Mapping[str, str], time_zone: str, has_user_field: bool) -> CronJobSpec:
-    """Convert one line with a schedule. Raises ValueError."""
-    if line.startswith("@reboot"):
+def _user_and_script(entry: Entry, origin: Origin) -> tuple[str, str]:
+    if origin.user is not None:
+        return origin.user, entry.rest
+    fields = entry.rest.split(maxsplit=1)
+    return "".join(fields[:1]), "".join(fields[1:])
+
+
+def _convert_entry(entry: Entry, *, job_id: str, origin: Origin, placement: Placement) -> CronJobSpec:
+    """Convert one entry. Raises ValueError."""
+    if entry.schedule == "@reboot":
         raise ValueError("@reboot has no equivalent in a cluster; use a service manager")
-    schedule_fields = 1 if line.startswith("@") else 5
-    *fields, script = line.split(maxsplit=schedule_fields + has_user_field)
-    if len(fields) < schedule_fields + has_user_field:
-        raise ValueError(f"expected a schedule{', a user' if has_user_field else ''} and a command")
-    program = PurePosixPath(script.split()[0].partition("=")[0]).stem[:40]
+    user, script = _user_and_script(entry, origin)
+    if not script or not USER_NAME.fullmatch(user):
+        raise ValueError(f"expected a schedule{', a user' if origin.user is None else ''} and a command")
+    variables = {name: value for name, value in entry.variables.items() if name not in _CRON_OPTIONS}
+    environment = {"PATH": CRON_PATH, "SHELL": "/bin/sh"} | variables
     return CronJobSpec(
-        # The hash keeps ids stable when lines move, and distinct across the crontabs of several machines.
-        id=f"{program}-{key_hash(time_zone + line) % 16**6:06x}",
-        schedule=" ".join(fields[:schedule_fields]),
-        time_zone=time_zone,
-        command=_command(variables.get("SHELL", "/bin/sh"), script),
-        user=fields[-1] if has_user_field else "",
-        environment=tuple(sorted(variables.items())),
-        working_directory=variables.get("HOME", ""),
+        id=job_id,
+        description=entry.comment or trailing_comment(_without_input(script)),
+        schedule=entry.schedule,
+        time_zone=entry.variables.get("CRON_TZ") or origin.time_zone,
+        command=_command(environment["SHELL"], script),
+        user=user,
+        environment=tuple(sorted(environment.items())),
+        working_directory=variables.get("HOME") or "~",
+        required_labels=((HOST_LABEL, origin.host),) if placement is Placement.HOST else (),
+        every_machine=placement is Placement.EVERY,
+        alert_channel=channel_name(variables.get("MAILTO", "")),
         timeout_s=NO_TIMEOUT_S,
         overlap=OverlapPolicy.ALLOW,
         catch_up=CatchUpPolicy.NONE,
@@ -68,9 +93,26 @@ def _convert_entry(line: str, variables: Mapping[str, str], time_zone: str, has_
     )
 
 
+def _setup_advice(jobs: Sequence[CronJobSpec]) -> list[str]:
+    """Return what the operator must configure for the jobs to behave as they did under cron."""
+    channels = sorted({job.alert_channel for job in jobs if job.alert_channel})
+    advice = [
+        f"MAILTO became the alert channel {channel}, which gets failures but no other output; "
+        f"set CLUSTER__ALERTS__CHANNELS__{channel.upper()}__URL on every master"
+        for channel in channels
+    ]
+    if any(job.user == "root" for job in jobs):
+        advice.append("root's jobs run only on a worker that runs as root and has allow_root_jobs = true")
+    return advice
+
+
+def _without_input(script: str) -> str:
+    return _UNESCAPED_PERCENT.split(script)[0]
+
+
 def _command(shell: str, script: str) -> tuple[str, ...]:
     """Return the program and arguments. In a crontab, each unescaped % starts a line of standard input."""
-    script, *input_lines = (part.replace(r"\%", "%") for part in re.split(r"(?<!\\)%", script))
+    script, *input_lines = (part.replace(r"\%", "%") for part in _UNESCAPED_PERCENT.split(script))
     command = (shell, "-c", script)
     if not any(input_lines):
         return command

@@ -197,8 +197,9 @@ def test_importing_jobs(cluster: LocalCluster, network: Network, kubernetes_api:
         echo 'jobs: [{id: nightly, schedule: 30 2 * * *, command: [echo]}]' > jobs.yaml; clusterctl cron apply jobs.yaml
     """)
     for _ in range(2):
-        terminal.run(block("operate/cron.md", "Bring existing jobs"))
-        terminal.run("clusterctl cron apply crontab.yaml; clusterctl cron apply cronjobs.yaml")
+        terminal.run(block("operate/crontabs.md", "Move a crontab"))
+        terminal.run(block("operate/crontabs.md", "Kubernetes CronJobs"))
+        terminal.run(block("operate/cron.md", "Run past times"))
         assert len(cluster.client().cron.list().jobs) == 3
         assert terminal.run("clusterctl cron history nightly").count("succeeded") >= 3
 

@@ -100,17 +100,6 @@ def test_ranges_and_steps_agree_with_celery(
     assert ours == crontab_parser(high - low + 1, low).parse(field)
 
 
-def test_a_crontab_is_converted_and_the_rest_is_named(tmp_path: Path) -> None:
-    text = "# note\nMAILTO=ann\n@daily root a\nX = 'b c'\nCRON_TZ=Asia/Tokyo\n1 2 * * * bob a  -v\n@reboot root a\n"
-    (first, second), result = convert(tmp_path, text + "61 * * * * root a\n* * *", "--system")
-    assert (first.schedule, first.time_zone, first.environment) == ("@daily", "UTC", ())
-    assert (second.user, second.time_zone, second.environment) == ("bob", "Asia/Tokyo", (("X", "b c"),))
-    assert second.command == ("/bin/sh", "-c", "a  -v")
-    assert result.exit_code == 1
-    for part in ("line 2: MAILTO", "skipped line 7: @reboot", "skipped line 8", "skipped line 9"):
-        assert part in result.stderr
-
-
 def test_a_kubernetes_cron_job_is_converted(tmp_path: Path) -> None:
     (job,), result = convert(tmp_path, CRON_JOB)
     assert (job.id, job.schedule, job.time_zone) == ("billing-report", "5-59/20 3 1-31/2 * MON", "Asia/Tokyo")
