@@ -29,9 +29,12 @@ STATUS_TIMEOUT_S = 2.0
 
 _FIELD = descriptor_pb2.FieldDescriptorProto
 _MESSAGES: dict[str, tuple[tuple[str, int, int | str, bool], ...]] = {
-    "ResponseHeader": (("member_id", 2, _FIELD.TYPE_UINT64, False),),
+    "ResponseHeader": (("member_id", 2, _FIELD.TYPE_UINT64, False), ("revision", 3, _FIELD.TYPE_INT64, False)),
     "PutRequest": (("key", 1, _FIELD.TYPE_BYTES, False), ("value", 2, _FIELD.TYPE_BYTES, False)),
-    "PutResponse": (),
+    "PutResponse": (("header", 1, "ResponseHeader", False),),
+    "WatchCreateRequest": (("key", 1, _FIELD.TYPE_BYTES, False),),
+    "WatchRequest": (("create_request", 1, "WatchCreateRequest", False),),
+    "WatchResponse": (("header", 1, "ResponseHeader", False),),
     "RequestOp": (("request_put", 2, "PutRequest", False),),
     "TxnRequest": (("success", 2, "RequestOp", True),),
     "TxnResponse": (("succeeded", 2, _FIELD.TYPE_BOOL, False),),
@@ -64,6 +67,16 @@ def _message_classes() -> dict[str, Any]:
 
 
 _CLASSES = _message_classes()
+
+
+def watch(channel: aio.Channel, key: bytes) -> Any:
+    """Watch a key. The first response confirms the watch, and each later one has the revision of a change."""
+    method = channel.stream_stream(
+        "/etcdserverpb.Watch/Watch",
+        request_serializer=_CLASSES["WatchRequest"].SerializeToString,
+        response_deserializer=_CLASSES["WatchResponse"].FromString,
+    )
+    return method(iter([_CLASSES["WatchRequest"](create_request={"key": key})]))
 
 
 class _Process(Daemon):
@@ -99,6 +112,11 @@ class EtcdMember:
         """Commit one 32-byte put."""
         value = f"{number:032d}".encode()
         await self._put(_CLASSES["PutRequest"](key=f"bench/{number % KEYS}".encode(), value=value), timeout=timeout_s)
+
+    async def put(self, key: bytes, value: bytes, timeout_s: float) -> int:
+        """Commit one put, and return its revision."""
+        response = await self._put(_CLASSES["PutRequest"](key=key, value=value), timeout=timeout_s)
+        return int(response.header.revision)
 
     async def write_many(self, number: int, timeout_s: float) -> int:
         """Commit the largest transaction of puts that etcd allows, and return the number of puts."""
