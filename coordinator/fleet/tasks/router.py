@@ -517,9 +517,16 @@ class TaskRouter:
         """Buffer a signal for a task. Raises TaskNotFound, TaskFinished or TooManySignals."""
         await self.call(task_id, "SignalTask", task_pb2.SignalTaskRequest(id=task_id, signal=signal))
 
-    async def wait(self, task_id: str, on_waiting: Callable[[str], object] = lambda _: None) -> TaskInfo:
-        """Return a task's final record, waiting through outages without a time limit. Raises TaskNotFound."""
-        follow = _Follow(self, model.task_hash(task_id), TaskSubscription(id=task_id))
+    async def wait(
+        self, task_id: str, on_waiting: Callable[[str], object] = lambda _: None, *, outage_s_max: float | None = None
+    ) -> TaskInfo:
+        """Return a task's final record, waiting through outages.
+
+        Raises:
+            TaskNotFound: There is no such task.
+            WorkerUnreachable: Its owner could not be followed for `outage_s_max`, if that is given.
+        """
+        follow = _Follow(self, model.task_hash(task_id), TaskSubscription(id=task_id), outage_s_max=outage_s_max)
         try:
             while not (update := await follow.next()).HasField("task"):
                 on_waiting(waiting_line(task_id, update))
@@ -528,12 +535,11 @@ class TaskRouter:
             follow.close()
 
     async def stream(
-        self, task_id: str, after: task_pb2.TaskOutput | None = None
+        self, task_id: str, after: task_pb2.TaskOutput | None = None, *, outage_s_max: float | None = None
     ) -> AsyncGenerator[task_pb2.TaskUpdate]:
-        """Yield a task's output after the given position. The last update has the final record."""
-        follow = _Follow(
-            self, model.task_hash(task_id), TaskSubscription(id=task_id, after=after or task_pb2.TaskOutput())
-        )
+        """Yield a task's output after the given position. The last update has the final record. Raises like `wait`."""
+        wanted = TaskSubscription(id=task_id, after=after or task_pb2.TaskOutput())
+        follow = _Follow(self, model.task_hash(task_id), wanted, outage_s_max=outage_s_max)
         try:
             while not (update := await follow.next()).HasField("task"):
                 yield update
@@ -804,8 +810,13 @@ class TaskRouter:
 class _Follow:
     """A subscription to a task or thread that reconnects to the current owner and resumes after an outage."""
 
-    def __init__(self, router: TaskRouter, place: int, wanted: TaskSubscription) -> None:
+    def __init__(
+        self, router: TaskRouter, place: int, wanted: TaskSubscription, *, outage_s_max: float | None = None
+    ) -> None:
         self._router = router
+        self._outage_s_max = outage_s_max
+        self._outage_began_s: float | None = None
+        self._subscribed_at_s = 0.0
         self._place = place
         self._wanted = wanted
         self._subscription: Subscription | None = None
@@ -817,6 +828,7 @@ class _Follow:
             try:
                 if self._subscription is None:
                     self._subscription = await self._router.subscribe(self._place, self._wanted, failure)
+                    self._subscribed_at_s = asyncio.get_running_loop().time()
                 if (update := await self._subscription.next()).output:
                     last, after = update.output[-1], self._wanted.after
                     after.stage, after.index, after.attempt = last.stage, last.index, last.attempt
@@ -828,9 +840,24 @@ class _Follow:
             except CoordinatorError as error:
                 if not may_retry(error) or self._router.calls.map.cached is None:
                     raise
+                self._check_outage(error)
                 self.close()
                 await asyncio.sleep(RECONNECT_S if failure else 0)
                 failure = error.with_traceback(None)
+
+    def _check_outage(self, error: CoordinatorError) -> None:
+        """Record a failure. Raise WorkerUnreachable if the outage has reached its limit."""
+        if self._outage_s_max is None:
+            return
+        now_s = asyncio.get_running_loop().time()
+        # An owner does not acknowledge a subscription, so only one that has lasted shows that an outage was over.
+        has_lasted = self._subscription is not None and now_s - self._subscribed_at_s >= self._outage_s_max
+        if self._outage_began_s is None or has_lasted:
+            self._outage_began_s = now_s
+        if now_s - self._outage_began_s >= self._outage_s_max:
+            raise errors.WorkerUnreachable(
+                f"could not follow task {self._wanted.id} for {self._outage_s_max:g} s: {error}; call its primary again"
+            )
 
     def close(self) -> None:
         """Unsubscribe."""

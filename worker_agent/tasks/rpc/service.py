@@ -21,6 +21,7 @@ from coordinator.common.model.errors import (
     Forbidden,
     InvalidRequest,
     NotPrimary,
+    WorkerUnreachable,
 )
 from coordinator.common.model.keys import SECRET_PREFIX, key_hash
 from coordinator.common.model.scope import Scope
@@ -51,6 +52,9 @@ from worker_agent.tasks.rpc.descendants import total_tokens
 from worker_agent.tasks.rpc.following import FollowStream
 from worker_agent.tasks.rpc.intake import Intake
 from worker_agent.tasks.rpc.refusals import count_refusals
+
+OUTAGE_S_MAX = 10.0
+"""How long a client's stream waits for a task's owner. It outlasts a failover, but this worker may be cut off."""
 
 _PHONE_CALL_METHODS = ("CancelTask", "SignalTask", "ReadThread", "UpdateThread")
 """The methods that a gateway may call without a token for a phone call, besides submitting and following.
@@ -242,7 +246,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
 
         async def wait(task_id: str) -> task_pb2.WaitTasksResponse:
             try:
-                return task_pb2.WaitTasksResponse(tasks=[await self._router.wait(task_id)])
+                return task_pb2.WaitTasksResponse(tasks=[await self._router.wait(task_id, outage_s_max=OUTAGE_S_MAX)])
+            except WorkerUnreachable:
+                raise  # The caller must go on elsewhere. An entry in `errors` would look final.
             except CoordinatorError as error:
                 return task_pb2.WaitTasksResponse(errors={task_id: encode_error(error)})
 
@@ -253,12 +259,13 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         finally:
             for task in waits:
                 task.cancel()
+            await asyncio.gather(*waits, return_exceptions=True)
 
     async def StreamTask(
         self, request: task_pb2.StreamTaskRequest, context: Context
     ) -> AsyncGenerator[task_pb2.StreamTaskResponse]:
         await self._callers.identify(caller_of(context), task_pb2.TaskCredential(), "StreamTask")
-        async with aclosing(self._router.stream(request.id, request.after)) as updates:
+        async with aclosing(self._router.stream(request.id, request.after, outage_s_max=OUTAGE_S_MAX)) as updates:
             async for update in updates:
                 task = update.task if update.HasField("task") else None
                 yield task_pb2.StreamTaskResponse(output=update.output, task=task, waiting_reason=update.waiting_reason)
