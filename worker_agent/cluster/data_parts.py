@@ -105,6 +105,10 @@ class DataParts:
         """Start the periodic work on the shards' rows, files and blobs."""
         run_in_background(stack, self.upkeep.run(), self.disk.run(), self._blob_collector.run())
 
+    def has_session_lease(self) -> bool:
+        """Return whether the leader has recently confirmed this worker's session."""
+        return self._session.has_lease(self._context.clock.monotonic())
+
     def fill_metrics(self, metrics: NodeMetrics, now_s: float) -> None:
         """Add these parts' fields to the worker's metrics. `now_s` is the time of the event loop."""
         shards = self.shards.shards
@@ -159,7 +163,7 @@ class DataParts:
             self._id,
             clock=context.clock,
             on_report=self._on_launch_report,
-            has_lease=lambda: self._session.has_lease(context.clock.monotonic()),
+            has_lease=self.has_session_lease,
             # Use half of the leader's lease margin. The other half covers the kill and clock drift.
             lease_grace_s=0.5 * context.config.session.session_lease_s * (LEASE_MARGIN - 1.0),
             launch_task=hooks.launch_task,

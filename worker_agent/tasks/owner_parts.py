@@ -96,7 +96,15 @@ class OwnerParts:
         self.jobless_loops = JoblessLoops(data.shards, lambda: router.catalog.current)
 
         # The gRPC services.
-        self.task_service = TaskService(self.owners, router, callers, self.intake, self._weight_of, unserved)
+        self.task_service = TaskService(
+            self.owners,
+            router,
+            callers,
+            self.intake,
+            self._weight_of,
+            unserved,
+            has_session_lease=data.has_session_lease,
+        )
         self.quota_service = QuotaService(
             data.shards, client.quotas, context.cluster_clock, grants, context.cluster_version
         )

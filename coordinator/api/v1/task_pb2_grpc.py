@@ -224,7 +224,8 @@ class TaskServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def WaitTasks(self, request, context):
-        """Reports each task once, when it has finished.
+        """Reports each task once, when it has finished. Like StreamTask, it ends with UNAVAILABLE if this worker cannot
+        follow the task's owner for 10 s.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

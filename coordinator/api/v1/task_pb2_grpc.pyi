@@ -50,7 +50,9 @@ class TaskServiceStub:
     ReadJournal: _grpc.UnaryUnaryMultiCallable[_task_pb2.ReadJournalRequest, _task_pb2.ReadJournalResponse]
     """Returns a page of a task's steps or log lines. It does not follow a pipeline item to its next stage."""
     WaitTasks: _grpc.UnaryStreamMultiCallable[_task_pb2.WaitTasksRequest, _task_pb2.WaitTasksResponse]
-    """Reports each task once, when it has finished."""
+    """Reports each task once, when it has finished. Like StreamTask, it ends with UNAVAILABLE if this worker cannot
+    follow the task's owner for 10 s.
+    """
     StreamTask: _grpc.UnaryStreamMultiCallable[_task_pb2.StreamTaskRequest, _task_pb2.StreamTaskResponse]
     """Streams a task's output, then the finished task."""
     FollowTasks: _grpc.StreamStreamMultiCallable[_task_pb2.FollowTasksRequest, _task_pb2.FollowTasksResponse]
@@ -124,7 +126,9 @@ class TaskServiceAsyncStub(TaskServiceStub):
     ReadJournal: _aio.UnaryUnaryMultiCallable[_task_pb2.ReadJournalRequest, _task_pb2.ReadJournalResponse]  # type: ignore[assignment]
     """Returns a page of a task's steps or log lines. It does not follow a pipeline item to its next stage."""
     WaitTasks: _aio.UnaryStreamMultiCallable[_task_pb2.WaitTasksRequest, _task_pb2.WaitTasksResponse]  # type: ignore[assignment]
-    """Reports each task once, when it has finished."""
+    """Reports each task once, when it has finished. Like StreamTask, it ends with UNAVAILABLE if this worker cannot
+    follow the task's owner for 10 s.
+    """
     StreamTask: _aio.UnaryStreamMultiCallable[_task_pb2.StreamTaskRequest, _task_pb2.StreamTaskResponse]  # type: ignore[assignment]
     """Streams a task's output, then the finished task."""
     FollowTasks: _aio.StreamStreamMultiCallable[_task_pb2.FollowTasksRequest, _task_pb2.FollowTasksResponse]  # type: ignore[assignment]
@@ -225,7 +229,9 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _task_pb2.WaitTasksRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_task_pb2.WaitTasksResponse], _abc.AsyncIterator[_task_pb2.WaitTasksResponse]]:
-        """Reports each task once, when it has finished."""
+        """Reports each task once, when it has finished. Like StreamTask, it ends with UNAVAILABLE if this worker cannot
+        follow the task's owner for 10 s.
+        """
 
     @_abc_1.abstractmethod
     def StreamTask(

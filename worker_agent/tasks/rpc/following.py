@@ -31,6 +31,9 @@ RECHECK_S = 1.0
 
 It is always verified before a result is sent, so a revoked or expired token gets no result.
 """
+LEASE_CHECK_S = 2.0
+CONFIRM_S = 3.0
+"""How long a worker without a session lease waits for a shard's replicas to confirm that it is still the primary."""
 Identify = Callable[[Sequence[TaskCredential], str], Awaitable[list[Caller | CoordinatorError]]]
 
 
@@ -48,7 +51,8 @@ class _Subscription:
 class FollowStream:
     """The server's end of one FollowTasks stream, which sends updates of the tasks and threads subscribed to."""
 
-    def __init__(self, owners: Owners, identify: Identify) -> None:
+    def __init__(self, owners: Owners, identify: Identify, has_session_lease: Callable[[], bool]) -> None:
+        self._has_session_lease = has_session_lease
         self._owners = owners
         self._identify = identify
         self._loop = asyncio.get_running_loop()
@@ -64,6 +68,7 @@ class FollowStream:
         """Run until the peer ends the stream or the worker stops."""
         reading = asyncio.create_task(self._read(requests))
         stopping = asyncio.create_task(self._owners.closed.wait())
+        watching = asyncio.create_task(self._watch_ownership())
         reading.add_done_callback(lambda _: self._has_news.set())
         stopping.add_done_callback(lambda _: self._has_news.set())
         try:
@@ -81,8 +86,35 @@ class FollowStream:
         finally:
             reading.cancel()
             stopping.cancel()
+            watching.cancel()
             for subscriber in self._subscriptions:
                 subscriber.close()
+
+    async def _watch_ownership(self) -> None:
+        """End the subscriptions of shards that this worker may have lost without hearing of it."""
+        while True:
+            await asyncio.sleep(LEASE_CHECK_S)
+            if self._has_session_lease():
+                continue  # The leader tells this worker of a failover, which ends the subscriptions.
+            by_shard: dict[object, list[Subscriber]] = {}
+            for subscriber in self._subscriptions:
+                by_shard.setdefault(subscriber.tenant.shard, []).append(subscriber)
+            await asyncio.gather(*map(self._end_unless_confirmed, by_shard.values()))
+
+    async def _end_unless_confirmed(self, subscribers: list[Subscriber]) -> None:
+        """Ask the replicas of these subscribers' shard. If only the masters are away, they confirm the primary."""
+        # A subscription that has just ended no longer keeps its tenant in memory.
+        tenant = next((each.tenant for each in subscribers if each in self._subscriptions), None)
+        if tenant is None:
+            return
+        try:
+            async with asyncio.timeout(CONFIRM_S):
+                await self._owners.driver.settle(tenant)
+        except CoordinatorError, TimeoutError:
+            error = NotPrimary(f"worker {self._owners.worker_id} reaches neither the leader nor the shard's replicas")
+            for subscriber in subscribers:
+                if subscription := self._subscriptions.get(subscriber):
+                    self._refuse(subscription.number, error)
 
     def _wake(self, subscriber: Subscriber) -> None:
         self._due[subscriber] = None

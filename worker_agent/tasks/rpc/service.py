@@ -90,7 +90,10 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         intake: Intake,
         instance_weight: Callable[[str], float],
         unserved: Unserved,
+        *,
+        has_session_lease: Callable[[], bool],
     ) -> None:
+        self._has_session_lease = has_session_lease
         self._unserved = unserved
         self._owners = owners
         self._driver = owners.driver
@@ -236,7 +239,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         self, request_iterator: AsyncIterator[task_pb2.FollowTasksRequest], context: Context
     ) -> None:
         identify = partial(self._callers.identify_each, caller_of(context), constraints=constraints_of_caller(context))
-        await FollowStream(self._owners, identify).serve(request_iterator, context.write)
+        await FollowStream(self._owners, identify, self._has_session_lease).serve(request_iterator, context.write)
 
     async def WaitTasks(
         self, request: task_pb2.WaitTasksRequest, context: Context

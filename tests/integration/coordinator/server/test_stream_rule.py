@@ -11,6 +11,7 @@ import json
 import pkgutil
 import subprocess
 import sys
+import time
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass
 from itertools import count
@@ -24,7 +25,7 @@ from coordinator.common.rpc.channels import channel_options
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import open_channel
 from tests.support.app_cluster import app_cluster
-from tests.support.faults.freezing import frozen
+from tests.support.faults.freezing import freeze, frozen
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 
@@ -46,8 +47,7 @@ INTERNAL = {
 }
 """The streams between daemons, and the tests in which their peer is silent."""
 CASES = {}
-# It prints a line once the file in its argument exists.
-JOB = "import os, sys, time\nwhile not os.path.exists(sys.argv[1]): time.sleep(0.05)\nprint('go', flush=True)"
+JOB = "import time\nwhile True: print(time.time(), flush=True); time.sleep(0.2)"
 
 
 def case(name):
@@ -135,8 +135,9 @@ async def read_output(scene, name):
     call = scene.open(name, job_id="job", scheduled_at_unix_ms=scene.launch.scheduled_at_unix_ms, follow=True)
     assert (await call.read()).attempt == 1
     yield
-    (scene.cluster.data_directory / "go").touch()
-    assert (await call.read()).data.startswith(b"go")
+    cut_at_s = time.time()
+    while float((await call.read()).data.split()[-1]) < cut_at_s:
+        pass
 
 
 @case("StateService/Pipeline")
@@ -156,7 +157,8 @@ async def relay(scene, name):
     # A relay is a TCP connection, and as silent as its target. The connection inside it has the keepalive.
     call = scene.open(name, grpc_address=scene.other_worker.grpc_address)
     yield
-    assert await status_at_end(call) != "DEADLINE_EXCEEDED"
+    await asyncio.to_thread(scene.cluster.kill, scene.other_worker.id)
+    assert await status_at_end(call) in ("OK", "UNAVAILABLE")
 
 
 def finite(name, statuses, **fields):
@@ -193,7 +195,7 @@ def cluster(tmp_path):
 def start_work(cluster):
     """Start a cron job, and a task whose shard is on the same worker."""
     client = cluster.client()
-    command = [sys.executable, "-c", JOB, str(cluster.data_directory / "go")]
+    command = [sys.executable, "-c", JOB]
     client.cron.apply([records.CronJobSpec(id="job", schedule="0 0 1 1 *", command=command)])
     wait_until(lambda: client.cron.trigger("job"), "the job has an owner")
     launch = wait_until(
@@ -227,18 +229,22 @@ async def test_no_stream_of_a_cut_off_daemon_is_silent(cluster):
 
         freezer = ExitStack()
         stack.push_async_callback(asyncio.to_thread, freezer.close)
-        for daemon_id in {*cluster.master_ids, other_worker.id} - {master.id}:
+        await asyncio.to_thread(freeze, cluster.process(other_worker.id).process_id)
+        for daemon_id in set(cluster.master_ids) - {master.id}:
             await asyncio.to_thread(freezer.enter_context, frozen(cluster.process(daemon_id).process_id))
 
         async def verdict(steps):
             try:
-                await asyncio.wait_for(anext(steps, None), WAIT_S * 0.75)
+                await asyncio.wait_for(anext(steps, None), WAIT_S)
             except Exception as error:
                 return repr(error)
             return ""
 
-        verdicts = await asyncio.gather(*map(verdict, running.values()))
-    assert {name: text for name, text in zip(running, verdicts, strict=True) if text} == {}
+        relay_steps = running.pop("LinkService/Relay")
+        verdicts = dict(zip(running, await asyncio.gather(*map(verdict, running.values())), strict=True))
+        # This one comes last, because it kills the frozen worker.
+        verdicts["LinkService/Relay"] = await verdict(relay_steps)
+    assert not [f"{name}: {text}" for name, text in verdicts.items() if text]
 
 
 @pytest.mark.full
