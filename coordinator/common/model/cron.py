@@ -98,6 +98,11 @@ class LaunchState(enum.Enum):
         """Whether the state is terminal."""
         return self not in _OPEN
 
+    @property
+    def is_dispatched(self) -> bool:
+        """Whether a worker has the launch."""
+        return self in (LaunchState.COMMITTED, LaunchState.RUNNING)
+
 
 _OPEN = (LaunchState.WAITING, LaunchState.COMMITTED, LaunchState.RUNNING)
 """The states of a launch that has not ended. Precomputed because `has_ended` is on a hot path."""
@@ -174,6 +179,7 @@ class CronJobSpec:
     """Most launches that "all" makes."""
     start_deadline_s: Annotated[float, Range(0.1, 30 * DAY_S)] = 60.0
     """How late a launch may start. Waiting for an earlier run or in a catch-up queue does not count."""
+    # A stored job without this field has ON_LOST, so only files and requests use `default_retry`.
     retry: Annotated[RetryPolicy, DefaultFrom("task", default_retry)] = RetryPolicy.ON_LOST
     """The default is "never" for a command or a function, and "on_lost" for a task.
     "on_lost" retries when the worker is lost or shut down; "on_failure" also retries failures and timeouts. With

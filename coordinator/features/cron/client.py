@@ -66,7 +66,7 @@ class AsyncCronClient(Namespace):
         )
         if job_set != DEFAULT_SET:
             request.job_set = job_set
-        if any(needs_version_3(job, request.job_set) for job in request.jobs) or request.job_set:
+        if request.job_set or any(map(needs_version_3, request.jobs)):
             await self._require_version_3()
         response = await self._masters.call(lambda link: link.stub(CronServiceStub).ApplyJobs, request)
         return from_proto(records.ApplyJobsResponse, response)

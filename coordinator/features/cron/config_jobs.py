@@ -41,8 +41,14 @@ class ConfigJobsControl:
         self._problems: list[str] = []
 
     def problems(self) -> Sequence[str]:
-        """Return one warning per configured job that the state machine refused."""
-        return self._problems
+        """Return one warning per configured job that the state machine refused, or that waits for an upgrade."""
+        waiting = [job_id for job_id, spec in (self._todo or {}).items() if spec and self._must_wait(spec)]
+        advice = "upgrade every master and worker"
+        waits = [f"cron job {job_id} of the configuration needs cluster version 3; {advice}" for job_id in waiting]
+        return [*self._problems, *waits]
+
+    def _must_wait(self, spec: CronJobSpec) -> bool:
+        return needs_version_3(spec) and self._state.cluster_version < 3
 
     def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
         """Track the state and the outcome of proposals."""
@@ -82,7 +88,7 @@ class ConfigJobsControl:
                 continue
             if spec is None:
                 command = command_pb2.Command(delete_job=command_pb2.DeleteJob(job_id=job_id))
-            elif needs_version_3(spec) and self._state.cluster_version < 3:
+            elif self._must_wait(spec):
                 continue
             else:
                 command = apply_command(spec, CONFIG_SOURCE)

@@ -71,7 +71,7 @@ class JobPlacer:
         return {name: band_around(share).high for name, share in zip(self._members, shares, strict=True)}
 
     def _eligible(self, job: CronJob) -> frozenset[str]:
-        """Return the ids of the workers that may run jobs, are not draining and have the job's required labels."""
+        """Return the ids of the workers that may run jobs, are not draining and match the job's selector."""
         return self._matching[self._selectors[job.id]]
 
     def _standbys_wanted(self, job: CronJob) -> int:

@@ -55,7 +55,6 @@ It is half the gRPC message limit. The other half fits LATEST_MAX launches of 80
 """
 _NEVER_RAN = (LaunchState.MISSED, LaunchState.SKIPPED, LaunchState.CANCELLED)
 """The states in which a launch can end without any worker having started it."""
-_DISPATCHED = (LaunchState.COMMITTED, LaunchState.RUNNING)
 
 
 class CronService(cron_pb2_grpc.CronServiceServicer):
@@ -284,7 +283,7 @@ def _view(state: State, job: CronJob, wall_ms: WallMs, next_ms: Sequence[WallMs]
             view.latest.CopyFrom(_without_output(launch))
         if not launch.state.has_ended:
             view.waiting += launch.state is LaunchState.WAITING
-            view.running += launch.state in _DISPATCHED
+            view.running += launch.state.is_dispatched
         if lateness_ms is None and (lateness_ms := launch.lateness_ms) is not None:
             view.lateness_ms = lateness_ms
         if not view.HasField("last_ended") and launch.state.has_ended and launch.attempts_counted:

@@ -51,7 +51,7 @@ def problems(state: State, now_ms: WallMs) -> list[str]:
 
 
 def drain_problems(state: State, node_id: str) -> list[str]:
-    """Return a problem for each set of required labels with which the worker's jobs would have no other owner."""
+    """Return a problem for each selector with which the worker's jobs would have no other owner."""
     owned: defaultdict[WorkerSelector, list[str]] = defaultdict(list)
     for job in JOBS.of(state).values():
         if job.owner == node_id and not job.machine:  # A machine's copy of a job leaves with the machine.

@@ -6,6 +6,7 @@ import getpass
 import os
 import re
 import shutil
+import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -39,7 +40,7 @@ class OriginOptions:
     job_set: str | None
 
 
-def find_origin(file: Path, entries: Sequence[Entry], options: OriginOptions) -> Origin:
+def find_origin(file: Path, text: str, entries: Sequence[Entry], options: OriginOptions) -> Origin:
     """Complete the options. Raises InvalidRequest instead of guessing."""
     # The path of a pipe, such as /dev/fd/63, says as little as "-".
     is_file = str(file) != "-" and file.is_file()
@@ -48,6 +49,13 @@ def find_origin(file: Path, entries: Sequence[Entry], options: OriginOptions) ->
         raise InvalidRequest(f"invalid --host {options.host!r}; give the name that `hostname` prints on that machine")
     host = options.host or local_hostname()
     user = _find_user(path, entries, options)
+    is_unnamed_pipe = not path and options.host is None and options.job_set is None
+    # The output of `ssh web2 crontab -l` must not replace the jobs of this machine's crontab.
+    if is_unnamed_pipe and user is not None and (user != _local_user() or text != _read_own_crontab()):
+        raise InvalidRequest(
+            "the input is not this account's crontab, so its machine and user are unknown; "
+            f"add --host and --user, such as --host {host} --user {user}"
+        )
     return Origin(
         host=host,
         user=user,
@@ -102,6 +110,15 @@ def _find_set(path: str, *, host: str, user: str | None, is_local: bool) -> str:
         raise InvalidRequest("cannot name the set of a system crontab on standard input; add --set NAME")
     file = PurePosixPath(path)
     return names.system_set(host, file.name, is_in_cron_d=file.parent.name == "cron.d")
+
+
+def _read_own_crontab() -> str | None:
+    """Return what `crontab -l` prints, or None if this account has no crontab."""
+    try:
+        listed = subprocess.run(["crontab", "-l"], capture_output=True, encoding="utf-8-sig", check=True)
+    except OSError, UnicodeDecodeError, subprocess.CalledProcessError:
+        return None
+    return listed.stdout
 
 
 def _local_time_zone() -> str:

@@ -58,7 +58,7 @@ def import_jobs(
     \b
     Examples:
       crontab -l | clusterctl cron import - > jobs.yaml
-      clusterctl cron import web1.txt --host web1 --user ann > web1.yaml
+      ssh web1 crontab -l | clusterctl cron import - --host web1 --user ann > web1.yaml
       clusterctl cron import /etc/crontab --on every > system.yaml
       kubectl get cronjobs -o yaml | clusterctl cron import - > jobs.yaml
     """
@@ -77,7 +77,7 @@ def import_jobs(
     else:
         entries = read_entries(text)
         options = OriginOptions(host=host, user=user, is_system=system, time_zone=time_zone, job_set=job_set)
-        origin = find_origin(file, entries, options)
+        origin = find_origin(file, text, entries, options)
         placement = Placement(on) if on else Placement.HOST
         echo(_describe(origin, placement), err=True)
         conversion = convert_crontab(entries, origin, placement)

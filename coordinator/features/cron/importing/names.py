@@ -14,6 +14,7 @@ _ID_LENGTH_MAX = 63
 _SET_LENGTH_MAX = 44
 """Leaves room for the program in a job's id."""
 _WORD_LENGTH_MAX = 24
+_CREDENTIAL = re.compile("pass|pwd|secret|token|key|auth", re.IGNORECASE)
 _SYSTEM_CRONTAB = "crontab"
 _CRON_D_PREFIX = "cron-d-"
 
@@ -94,8 +95,13 @@ def _number_duplicates(names: list[str]) -> list[str]:
 
 
 def _word_slug(word: str) -> str:
-    """Return the telling part of a word: the value of NAME=VALUE, and the last component of a path."""
-    value = word.rpartition("=")[2]
+    """Return the telling part of a word: the value of NAME=VALUE, and the last component of a path.
+
+    Ids reach alert channels, so leave out the usual places of a secret: credentials, URLs and options such as -pVALUE.
+    """
+    name, _, value = word.rpartition("=")
+    if _CREDENTIAL.search(name) or ":" in word or value.startswith("-"):
+        return ""
     return _slug(PurePosixPath(value).name)
 
 

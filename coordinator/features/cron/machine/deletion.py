@@ -10,12 +10,10 @@ from dataclasses import replace
 from typing import Any
 
 from coordinator.common.model import WallMs
-from coordinator.common.model.cron import CronJob, LaunchState
+from coordinator.common.model.cron import CronJob
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import Handler
 from coordinator.features.cron.machine.tables import DELETED_JOBS, LAUNCH_TIMES, LAUNCHES, drop_job, drop_launches
-
-_DISPATCHED = (LaunchState.COMMITTED, LaunchState.RUNNING)
 
 
 def retire_job(draft: Draft, job: CronJob) -> None:
@@ -49,4 +47,4 @@ def then_sweep(handler: Handler) -> Handler:
 
 def _dispatched_times(draft: Draft, job_id: str) -> list[WallMs]:
     times = LAUNCH_TIMES.of(draft).get(job_id, ())
-    return [time_ms for time_ms in times if LAUNCHES.of(draft)[job_id, time_ms].state in _DISPATCHED]
+    return [time_ms for time_ms in times if LAUNCHES.of(draft)[job_id, time_ms].state.is_dispatched]

@@ -10,6 +10,8 @@ from coordinator.features.cron.status import failed_launch, failing_jobs
 FAILING_RULE = "cron_jobs_failing"
 SUBJECT_PREFIX = "job/"
 OUTPUT_LINES_MAX = 10
+OUTPUT_BYTES_MAX = 1_024
+"""A message quotes up to ten jobs, and channels refuse long ones."""
 
 
 def failure_causes(state: State) -> dict[str, str]:
@@ -28,7 +30,8 @@ def output_lines(state: State, subject: str) -> list[str]:
     """Return the end of a failing job's output. Only operators may read it, so it must not be stored in an alert."""
     job = _job_of(state, subject)
     launch = failed_launch(state, job.id) if job else None
-    return launch.output.decode(errors="replace").rstrip().splitlines()[-OUTPUT_LINES_MAX:] if launch else []
+    tail = launch.output[-OUTPUT_BYTES_MAX:] if launch else b""
+    return tail.decode(errors="replace").rstrip().splitlines()[-OUTPUT_LINES_MAX:]
 
 
 def _job_of(state: State, subject: str) -> CronJob | None:

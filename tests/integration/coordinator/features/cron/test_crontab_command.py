@@ -9,7 +9,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from coordinator.cli.main import cli
 from tests.support.app_cluster import app_cluster
 from tests.support.forking import run_clusterctl
 from tests.support.waiting import wait_until
@@ -19,8 +21,28 @@ LEAP_DAY = "0 0 29 2 *"
 
 
 def test_percent_signs_become_standard_input(tmp_path: Path) -> None:
-    (job,), _ = convert(tmp_path, r"@daily echo 5\%; cat%it's%done", "--user", "ann", "--time-zone", "UTC")
+    (job,), _ = convert(tmp_path, r"@daily echo 5\%; cat%it's%done", "--time-zone", "UTC")
     assert subprocess.check_output(job.command, text=True) == "5%\nit's\ndone\n"
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs a POSIX shell")
+@pytest.mark.parametrize(
+    ("text", "options", "is_accepted"),
+    [
+        ("@daily /opt/mine\n", (), True),
+        ("@daily /opt/theirs\n", (), False),
+        ("@daily /opt/mine\n", ("--user", "somebody-else"), False),
+        ("@daily /opt/theirs\n", ("--host", "web1", "--user", "ann"), True),
+    ],
+)
+def test_a_pipe_without_a_host_must_be_this_accounts_crontab(tmp_path, monkeypatch, text, options, is_accepted):
+    """Otherwise the crontabs of two servers would get one set, and the second would replace the first."""
+    (tmp_path / "crontab").write_text("#!/bin/sh\necho '@daily /opt/mine'\n")
+    (tmp_path / "crontab").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    result = CliRunner().invoke(cli, ["cron", "import", "-", "--time-zone", "UTC", *options], input=text)
+    assert (result.exit_code == 0) is is_accepted
+    assert is_accepted or "add --host and --user" in result.stderr
 
 
 @pytest.mark.full

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from celery.schedules import crontab_parser
@@ -15,6 +16,7 @@ from coordinator.cli.main import cli
 from coordinator.common.model import WallMs
 from coordinator.common.model.cron import CronJobSpec, OverlapPolicy
 from coordinator.common.schedule.parser import Schedule, schedule_error
+from coordinator.features.cron.cli import crontab_origin
 from coordinator.features.cron.cli.job_file import load_jobs
 
 START_MS = WallMs(1_798_761_600_000 - 1)
@@ -48,7 +50,8 @@ def times(expression: str, count: int) -> list[datetime]:
 
 
 def convert(directory: Path, text: str, *options: str) -> tuple[list[CronJobSpec], Result]:
-    result = CliRunner().invoke(cli, ["cron", "import", "-", *options], input=text, catch_exceptions=False)
+    with mock.patch.object(crontab_origin, "_read_own_crontab", return_value=text):
+        result = CliRunner().invoke(cli, ["cron", "import", "-", *options], input=text, catch_exceptions=False)
     (directory / "jobs.yaml").write_text(result.stdout)
     return load_jobs(directory / "jobs.yaml").jobs, result
 

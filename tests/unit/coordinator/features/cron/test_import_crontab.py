@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from pathlib import Path, PurePosixPath
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
@@ -42,7 +43,8 @@ def _local_zone(monkeypatch):
 
 
 def run(*arguments, text=""):
-    return CliRunner().invoke(cli, ["cron", "import", *map(str, arguments)], input=text)
+    with mock.patch.object(crontab_origin, "_read_own_crontab", return_value=text):
+        return CliRunner().invoke(cli, ["cron", "import", *map(str, arguments)], input=text)
 
 
 def imported(directory, *arguments, text=""):
@@ -265,3 +267,10 @@ def test_kubernetes_jobs_keep_their_ids_and_utc(tmp_path):
         "billing-report",
         "UTC",
     )
+
+
+@pytest.mark.parametrize("template", ["PGPASSWORD={} dump", "dump --password={}", "dump -p{}", "dump https://x/{}"])
+def test_an_id_quotes_no_secret(template):
+    """Lines that differ only in one get a number."""
+    scripts = [template.format(secret) for secret in ("hunter2", "swordfish")]
+    assert names.job_ids("web1-ann", scripts) == ["web1-ann-dump", "web1-ann-dump-2"]
