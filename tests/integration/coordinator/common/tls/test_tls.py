@@ -54,6 +54,7 @@ STREAMS_OUT = (
     "/coordinator.v1.AppService/GetArchive",
     "/coordinator.v1.AppService/ReloadApp",
     "/coordinator.v1.ClusterService/StreamEvents",
+    "/coordinator.v1.ClusterService/WatchShards",
     "/coordinator.v1.LaunchService/ReadOutput",
     "/grpc.health.v1.Health/Watch",
 )
