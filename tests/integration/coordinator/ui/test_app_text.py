@@ -103,7 +103,12 @@ async def test_no_method_that_a_reader_may_call_has_it(cluster: LocalCluster, tm
             for method in methods:
                 call: Any = channel.unary_stream(method)  # A unary reply is a stream of one.
                 try:
-                    replies = [each async for each in call(b"", timeout=WAIT_S)]
+                    stream = call(b"", timeout=WAIT_S)
+                    if method.endswith("/WatchShards"):  # It never ends.
+                        replies = [await stream.read()]
+                        stream.cancel()
+                    else:
+                        replies = [each async for each in stream]
                     texts[f"{daemon} {method.rpartition('/')[2]}"] = repr(replies)
                 except aio.AioRpcError as error:  # The daemon does not serve it, or it needs arguments.
                     texts[f"{daemon} {method}"] = str(error.details())
