@@ -3343,6 +3343,8 @@ class TriggerJobResponse(Record, proto="cron.TriggerJobResponse"):
 
     scheduled_at_unix_ms: int = 0
     """Identifies the launch within its job."""
+    left_out: Mapping[str, str] = field(default_factory=dict)
+    """For a job with `every_machine`: why a copy was not launched, by its id."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

@@ -139,7 +139,8 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
                 raise
             others = f"other machines may have started it, see `clusterctl cron history {request.job_id}`"
             raise IndefiniteError(f"{error}; {others}") from None
-        return cron_pb2.TriggerJobResponse(scheduled_at_unix_ms=applied[0].scheduled_at_unix_ms)
+        left_out = {job.id: no_worker_reason(state, job) for job in jobs if not serving_workers(state, job)}
+        return cron_pb2.TriggerJobResponse(scheduled_at_unix_ms=applied[0].scheduled_at_unix_ms, left_out=left_out)
 
     async def CancelLaunches(
         self, request: cron_pb2.CancelLaunchesRequest, context: Call

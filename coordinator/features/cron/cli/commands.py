@@ -8,7 +8,7 @@ import click
 
 from coordinator.api import records
 from coordinator.common.console.formatting import NOTHING, duration, local_time
-from coordinator.common.console.output import join_lines, join_sections, multiline
+from coordinator.common.console.output import echo, join_lines, join_sections, multiline
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import paragraph
 from coordinator.common.console.times import MOMENT
@@ -205,6 +205,8 @@ def trigger(session: Session, job: str, force: bool) -> None:
     response = session.client(CronClient).trigger(job, force=force)
     at = response.scheduled_at_unix_ms
     session.show(response, lambda: f"{job} triggered at {local_time(at)}; see `clusterctl cron history {job}`")
+    for copy, reason in sorted(response.left_out.items()):
+        echo(f"warning: {copy} was not triggered: {reason}", err=True)
 
 
 @cron.command("keep")

@@ -44,9 +44,9 @@ class Origin:
 def convert_crontab(entries: Sequence[Entry], origin: Origin, placement: Placement) -> Conversion:
     """Convert every entry that has an equivalent job."""
     conversion = Conversion()
-    # Invalid entries are named too, so that a mistake in one line does not rename the job of another.
-    scripts = [_without_input(_user_and_script(entry, origin)[1]) for entry in entries]
-    for entry, job_id in zip(entries, job_ids(origin.job_set, scripts), strict=True):
+    ids_by_line = _name_entries(entries, origin)
+    for entry in entries:
+        job_id = ids_by_line[entry.line_number]
         location = f"line {entry.line_number}"
         try:
             conversion.add(location, _convert_entry(entry, job_id=job_id, origin=origin, placement=placement))
@@ -56,6 +56,14 @@ def convert_crontab(entries: Sequence[Entry], origin: Origin, placement: Placeme
         conversion.warnings.append("RANDOM_DELAY is ignored; set jitter_s instead")
     conversion.warnings += _setup_advice(list(conversion.jobs.values()))
     return conversion
+
+
+def _name_entries(entries: Sequence[Entry], origin: Origin) -> dict[int, str]:
+    """Return the job ids by line number. Invalid entries get one too, so that a mistake renames no other job."""
+    # Entries that only a number tells apart are numbered by their contents, so that moving a line swaps no ids.
+    ordered = sorted(entries, key=lambda entry: (sorted(entry.variables.items()), entry.rest))
+    scripts = [_without_input(_user_and_script(entry, origin)[1]) for entry in ordered]
+    return dict(zip((entry.line_number for entry in ordered), job_ids(origin.job_set, scripts), strict=True))
 
 
 def _user_and_script(entry: Entry, origin: Origin) -> tuple[str, str]:

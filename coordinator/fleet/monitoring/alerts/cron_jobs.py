@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from coordinator.common.model.cron import CronJob, Launch
+from coordinator.common.schedule.parser import format_wall
 from coordinator.core.machine.state import State
 from coordinator.features.cron.machine.tables import JOBS
 from coordinator.features.cron.status import failed_launch, failing_jobs
@@ -40,4 +41,5 @@ def _job_of(state: State, subject: str) -> CronJob | None:
 
 def _describe(launch: Launch) -> str:
     reason = launch.reason or f"exit status {launch.exit_status}"
-    return f"{launch.state.name.lower()} on {launch.worker}: {reason}"
+    outcome = launch.state.name.lower().replace("_", " ")
+    return f"the run of {format_wall(launch.scheduled_at_ms)} on {launch.worker} ended as {outcome}: {reason}"

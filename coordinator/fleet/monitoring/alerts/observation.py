@@ -54,7 +54,7 @@ def _observe_jobs(state: State, holds: bool | None) -> dict[str, ConditionResult
         return {}
     alerted = {subject: _FALSE for rule_name, subject in ALERTS.of(state) if rule_name == FAILING_RULE}
     causes = failure_causes(state) if holds else {}
-    return alerted | {subject: ConditionResult(True, cause) for subject, cause in causes.items()}
+    return alerted | {subject: ConditionResult(True, "cron_failing=1", cause) for subject, cause in causes.items()}
 
 
 def _has_sources(monitor: Monitor, condition: Expression, subject: Subject) -> bool:

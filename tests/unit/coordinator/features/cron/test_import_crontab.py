@@ -274,3 +274,11 @@ def test_an_id_quotes_no_secret(template):
     """Lines that differ only in one get a number."""
     scripts = [template.format(secret) for secret in ("hunter2", "swordfish")]
     assert names.job_ids("web1-ann", scripts) == ["web1-ann-dump", "web1-ann-dump-2"]
+
+
+def test_swapping_two_blocks_of_variables_swaps_no_ids(tmp_path):
+    """A history and a pause belong to an id."""
+    blocks = [f"DB={name}\n@daily /opt/dump\n" for name in ("orders", "users")]
+    for text in ("".join(blocks), "".join(reversed(blocks))):
+        found = {job.id: dict(job.environment)["DB"] for job in convert(tmp_path, text, *ANN)[0]}
+        assert found == {"web1-ann-dump": "orders", "web1-ann-dump-2": "users"}

@@ -111,6 +111,12 @@ async def test_a_job_on_every_machine_follows_the_machines():
     assert JOBS.of(desk.master.state)["rotate@w4"].paused
     assert decode_snapshot(encode_snapshot(desk.master.state)).tables == desk.master.state.tables
 
+    assignment = command_pb2.AssignJobs.Assignment
+    owners = [assignment(job_id=f"rotate@{name}", owner=name) for name in ("w1", "w2", "w3", "w4")]
+    await desk.submit(assign_jobs=command_pb2.AssignJobs(assignments=owners))
+    triggered = await desk.service.TriggerJob(cron_pb2.TriggerJobRequest(job_id="rotate"), CALL)
+    assert triggered.left_out == {"rotate@w3": "w3 is down"}
+
     await desk.submit(remove_node=command_pb2.RemoveNode(node_id="w3"))
     assert (await desk.apply(job("rotate", every_machine=True, command=["new"]), prune=True)).deleted == ["ssd"]
     assert desk.job_ids == ["rotate@w1", "rotate@w2", "rotate@w4"]
