@@ -194,7 +194,7 @@ def test_comments_become_descriptions(tmp_path, lines, description):
 
 
 @pytest.mark.parametrize(
-    "line", ["@reboot root a", "61 * * * * root a", "* * *", "@daily /opt/a b", "no crontab for ann"]
+    "line", ["@reboot root a", "61 * * * * root a", "* * *", "@daily /opt/a c", "no crontab for ann"]
 )
 def test_a_skipped_line_is_named_and_nothing_is_pruned(tmp_path, line):
     """Otherwise a typing mistake would delete the line's job."""
