@@ -29,6 +29,7 @@ from coordinator.common.config.settings import (
     SessionSettings,
     WorkerSettings,
 )
+from coordinator.common.model.cron import local_hostname
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.build import build_version
 from coordinator.common.runtime.data_format import record_format
@@ -154,7 +155,7 @@ async def test_worker_sends_hello_and_obtains_a_lease(tmp_path: Path, master: Fa
         session = await master.session()
         hello = session.hello
         assert (hello.node.id, hello.node.zone, hello.node.weight) == ("w1", "z1", 2.0)
-        assert dict(hello.node.labels) == {"disk": "fast"}
+        assert dict(hello.node.labels) == {"disk": "fast", "hostname": local_hostname()}
         assert (hello.node.grpc_address, hello.node.http_address) == (agent.grpc_address, agent.http_address)
         assert not agent.grpc_address.endswith(":0")
         assert (hello.cluster_name, hello.node.version, hello.applied_generation) == ("test", build_version(), 0)
