@@ -132,7 +132,7 @@ def _describe(origin: Origin, placement: Placement) -> str:
 
 def _print(session: Session, header: dict[str, Any], conversion: Conversion) -> None:
     """Print the job file and the messages, and exit with status 1 if anything was skipped."""
-    document = header | {"jobs": [to_table(job) for job in conversion.jobs.values()]}
+    document: dict[str, Any] = header | {"jobs": [to_table(job) for job in conversion.jobs.values()]}
     session.show(document, lambda: yaml_text(document))
     for entry in conversion.skipped:
         echo(f"skipped {entry}", err=True)
