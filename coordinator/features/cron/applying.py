@@ -23,7 +23,7 @@ from coordinator.features.cron.job_specs import changed_options, check_job_spec
 from coordinator.features.cron.launches.job_workers import missing_worker_reason
 from coordinator.features.cron.machine.tables import definitions
 from coordinator.features.cron.redaction import redact_option, restore_redacted
-from coordinator.features.cron.sets import check_no_doubles, check_same_set
+from coordinator.features.cron.sets import check_no_doubles, check_pauses_kept, check_same_set
 
 JOBS_PER_SLICE = 10
 """Jobs processed between yields to the event loop: about 2 ms with 200 launches each."""
@@ -55,6 +55,7 @@ async def apply_jobs(master: Master, request: cron_pb2.ApplyJobsRequest, call: C
         kept = {spec.id for spec in (*given, *master.config.cron.jobs)}
         in_set = (job.id for job in stored.values() if job.source == API_SOURCE and job.job_set == job_set)
         response.deleted.extend(sorted(job_id for job_id in in_set if job_id not in kept))
+    check_pauses_kept(changed, response.deleted, job_set, stored)
     response.warnings.extend(_warnings(state, master.config, given))
     if not request.dry_run:
         commands = {spec.id: apply_command(spec, API_SOURCE, job_set) async for spec in _yielding(changed)}

@@ -6,7 +6,7 @@ Applying a set changes and prunes only its own jobs. The set "default" is stored
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 
 from coordinator.common.model.cron import API_SOURCE, DEFAULT_SET, HOST_LABEL, CronJob, CronJobSpec
 from coordinator.common.model.errors import RefusalReason, Refused
@@ -43,6 +43,37 @@ def check_no_doubles(specs: Sequence[CronJobSpec], job_set: str, stored: Iterabl
             f"the set {job_set} would run commands twice, because these jobs already run them at the same times: "
             f"{format_names(names)}; first delete those with `clusterctl cron delete`",
         )
+
+
+def check_pauses_kept(
+    changed: Sequence[CronJobSpec], deleted: Collection[str], job_set: str, stored: Mapping[str, CronJob]
+) -> None:
+    """Raise Refused if a named set moves a command to another id, and would thereby resume or pause it.
+
+    A pause belongs to an id, and `cron import` can give a line another id when a similar line is added or removed.
+    """
+    if not job_set:
+        return
+    former_jobs = [stored[job_id] for job_id in deleted]
+    newcomers: defaultdict[Hashable, list[str]] = defaultdict(list)
+    for spec in changed:
+        job = stored.get(spec.id)
+        if job is None or _work_of(job.spec) != _work_of(spec):
+            newcomers[_work_of(spec)].append(spec.id)
+            if job is not None:
+                former_jobs.append(job)
+    for former in former_jobs:
+        if not former.spec.command:
+            continue  # Only commands are imported.
+        for new_id in newcomers.get(_work_of(former.spec), ()):
+            is_paused = new_id in stored and stored[new_id].paused
+            if is_paused != former.paused:
+                effect = f"pause it, because {new_id} is paused" if is_paused else "end its pause"
+                raise Refused(
+                    RefusalReason.PRECONDITION,
+                    f"the command of job {former.id} would move to the id {new_id}, which would {effect}; "
+                    f"in the file, give that job the id {former.id}, or first resume the paused job",
+                )
 
 
 def _work_of(spec: CronJobSpec) -> Hashable:

@@ -91,6 +91,33 @@ async def test_a_set_may_not_double_another_on_its_host(job_set, other, is_doubl
         assert (await desk.apply(imported, job_set="web1-ann")).created == ["second"]
 
 
+@pytest.mark.parametrize(
+    ("commands", "refusal"),
+    [
+        ({"a-orders": "orders", "b": "users"}, "job a would move to the id a-orders, which would end its pause"),
+        ({"a": "logs", "a-2": "orders", "b": "users"}, "job a would move to the id a-2, which would end its pause"),
+        ({"a": "users"}, "job b would move to the id a, which would pause it"),
+        ({"a": "orders", "b-users": "users"}, None),
+        ({"a": "edited", "b": "users"}, None),
+        ({"a": "orders", "b": "users", "c": "orders"}, None),
+        ({"b": "users"}, None),
+    ],
+)
+async def test_a_change_of_id_neither_pauses_nor_resumes_a_command(commands, refusal):
+    """Job a is paused. Other renames, an edit, a copy and a deletion are applied."""
+    desk = Desk()
+    await desk.apply(job("a", command=["orders"]), job("b", command=["users"]), job_set="web1")
+    await desk.submit(set_job_paused=command_pb2.SetJobPaused(job_id="a", paused=True))
+    jobs = [job(job_id, command=[command]) for job_id, command in commands.items()]
+    if refusal:
+        with pytest.raises(Refused, match=refusal):
+            await desk.apply(*jobs, job_set="web1", prune=True)
+        assert desk.job_ids == ["a", "b"]
+    else:
+        await desk.apply(*jobs, job_set="web1", prune=True)
+        assert desk.job_ids == sorted(commands)
+
+
 async def test_what_the_cluster_lacks_for_a_job_is_named():
     """A root job needs a worker that allows it."""
     response = await Desk().apply(job("backup", user="root", alert_channel="ops"))
