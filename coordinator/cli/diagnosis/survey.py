@@ -16,6 +16,7 @@ from coordinator.api import records
 from coordinator.client import ClusterClient, QueueSummary
 from coordinator.common.config.addresses import split_address
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.console.full_disk import full_disk_problem
 from coordinator.common.console.session import Session
 from coordinator.common.model.clock import TIME_HEADER
 from coordinator.common.model.errors import CoordinatorError, Forbidden, Unreachable
@@ -105,6 +106,8 @@ def take_survey(session: Session) -> Survey:
                 if status is not None and not isinstance(status, CoordinatorError):
                     daemon.certificate_problem = status.problem
     if not survey.daemons:
+        if cause := full_disk_problem(config):
+            survey.error += f"; {cause}"
         survey.daemons = [
             DaemonFacts(Role.MASTER, each.id, {"gRPC": each.grpc_address, "HTTP": each.http_address})
             for each in config.masters

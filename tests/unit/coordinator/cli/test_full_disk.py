@@ -1,10 +1,13 @@
 """Finding the full disk of a master on this machine."""
 
+import socket
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from coordinator.cli.main import run
 from coordinator.common.config.loader import config_without_cluster
 from coordinator.common.console import full_disk
 
@@ -43,3 +46,19 @@ def test_a_private_directory_is_measured_from_outside(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(Path, "stat", stat_from_outside)
     assert problem_with(monkeypatch, tmp_path / "data", 0).startswith(f"the disk of {tmp_path} is full")
+
+
+def test_status_check_names_the_full_disk(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys) -> None:
+    """The diagnosis gives the same cause as `status` when the only master has exited."""
+    (tmp_path / "m1").mkdir()
+    monkeypatch.setattr(full_disk, "measure_space", lambda _: (0, 512 * MIB))
+    with ExitStack() as stack:
+        lines = ["[security]", 'mode = "plaintext"', "[cluster]", f'data_directory = "{tmp_path}"', "[masters.m1]"]
+        for name in ("grpc", "peer", "http"):
+            closed_port = stack.enter_context(socket.socket())
+            closed_port.bind(("127.0.0.1", 0))
+            lines.append(f'{name}_address = "127.0.0.1:{closed_port.getsockname()[1]}"')
+        config = tmp_path / "cluster.toml"
+        config.write_text("\n".join(lines))
+        assert run(["--config", str(config), "--timeout", "0.5", "status", "check", "-o", "json"]) == 1
+    assert f"the disk of {tmp_path / 'm1'} is full" in capsys.readouterr().out
