@@ -30,13 +30,9 @@ from coordinator.common.console.structure import to_plain
 from coordinator.common.console.table import Column, facts, table
 from coordinator.common.model.errors import RefusalReason, Refused
 
-COLUMNS = (
-    Column("SHARD", right=True),
-    Column("FROM"),
-    Column("KEYS", right=True),
-    Column("USERS", right=True),
-    Column("SIZE", right=True),
-    Column("OPS/S", right=True),
+RANGE_COLUMNS = (Column("SHARD", right=True), Column("FROM"), Column("KEYS", right=True))
+STATS_COLUMNS = (Column("USERS", right=True), Column("SIZE", right=True), Column("OPS/S", right=True))
+REPLICA_COLUMNS = (
     Column("EPOCH", right=True),
     Column("PRIMARY"),
     Column("IN SYNC", wrap=True),
@@ -68,26 +64,25 @@ class HashValue(IntegerType):
         return number
 
 
-def shards_table(shards: Iterable[records.Shard], all_stats: Iterable[records.ShardStats] = ()) -> str:
-    """Format shards as a table."""
-    by_shard = {stats.shard_id: stats for stats in all_stats}
-    rows = [
-        [
-            str(shard.id),
-            hash_text(shard.lo),
-            percent(share(shard.lo, shard.hi)),
-            str(by_shard[shard.id].users) if shard.id in by_shard else NOTHING,
-            size(by_shard[shard.id].bytes) if shard.id in by_shard else NOTHING,
-            f"{by_shard[shard.id].operations_per_s:.1f}" if shard.id in by_shard else NOTHING,
-            str(shard.epoch),
-            shard.primary or NOTHING,
-            names(shard.in_sync),
-            names(shard.joining),
-            names(shard.absent),
-        ]
-        for shard in shards
-    ]
-    return table(COLUMNS, rows) if rows else "no shards"
+def shards_table(shards: Iterable[records.Shard], all_stats: Iterable[records.ShardStats] | None = None) -> str:
+    """Format shards as a table. Without `all_stats`, it has no columns for size and traffic."""
+    by_shard = {stats.shard_id: stats for stats in all_stats or ()}
+    rows = []
+    for shard in shards:
+        row = [str(shard.id), hash_text(shard.lo), percent(share(shard.lo, shard.hi))]
+        if all_stats is not None:
+            row += _stats_cells(by_shard.get(shard.id))
+        row += [str(shard.epoch), shard.primary or NOTHING]
+        row += [names(shard.in_sync), names(shard.joining), names(shard.absent)]
+        rows.append(row)
+    stats_columns = () if all_stats is None else STATS_COLUMNS
+    return table((*RANGE_COLUMNS, *stats_columns, *REPLICA_COLUMNS), rows) if rows else "no shards"
+
+
+def _stats_cells(stats: records.ShardStats | None) -> list[str]:
+    if stats is None:
+        return [NOTHING] * len(STATS_COLUMNS)
+    return [str(stats.users), size(stats.bytes), f"{stats.operations_per_s:.1f}"]
 
 
 def shard_text(shard: records.Shard, stats: records.ShardStats | None, health: records.ShardHealth) -> str:

@@ -272,6 +272,7 @@ class TestViews:
             nodes_table([view]),
             node_text(view),
             shards_table([shard]),
+            shards_table([shard], []),
             moves_table([move]),
             jobs_text(records.ListJobsResponse(jobs=[records.CronJobView(job=job)])),
             launches_table([launch]),
