@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,7 +16,7 @@ from coordinator.cli import main as cli_main
 from coordinator.cli.backup.file import read_backup
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig, PlacementSettings
-from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.errors import InvalidRequest, Refused
 from coordinator.core.machine.backup import INDEX_LEAP, Backup
 from coordinator.core.raft.storage.identity import DiskIdentity
 from coordinator.features.cron.machine.tables import JOBS
@@ -145,7 +146,7 @@ def test_backup_while_writes_run_and_restore_into_a_new_cluster(cluster: LocalCl
     """A backup under load has every write acknowledged before it, and a new cluster resumes from exactly that state.
 
     A master that returns with its old disk is rejected and logged. The worker is rejected until it is told to accept
-    the new cluster, and then serves its shards again.
+    the new cluster, and then serves its shards again. A follower of events fails, and one of the map gets the new map.
     """
     config, file = str(cluster.config_path), tmp_path / "state.backup"
     cluster.start(["w1"])
@@ -161,6 +162,11 @@ def test_backup_while_writes_run_and_restore_into_a_new_cluster(cluster: LocalCl
     assert before <= len(backup.state.shards) - SHARDS <= after
     old_id = cluster.client().status().cluster_id
     assert backup.header.cluster_id == old_id
+    follower = cluster.client(timeout_s=WAIT_S)
+    events = follower.events(follow=True, latest=1)
+    next(events)
+    maps = follower.shards.watch()
+    assert next(maps).cluster_id == old_id
 
     for daemon_id in ("w1", *cluster.master_ids):
         cluster.kill(daemon_id)
@@ -172,6 +178,10 @@ def test_backup_while_writes_run_and_restore_into_a_new_cluster(cluster: LocalCl
     cluster.wait_leader()
     new_id = DiskIdentity(cluster.directory / "data" / "m1").cluster_id
     assert new_id != old_id
+    with pytest.raises(Refused, match="restored"):
+        list(events)
+    with closing(maps):
+        assert next(each for each in maps if each.cluster_id != old_id).cluster_id == new_id
     check_goes_on_from(backup, cluster.client(), new_id)
     check_old_master_is_refused(cluster, tmp_path / "old" / "m3", old_id)
     check_worker_has_to_accept(cluster, new_id, [id for id in backup.state.shards if id <= splitter.acknowledged])

@@ -21,6 +21,7 @@ import pytest
 from google.protobuf.message_factory import GetMessageClass
 
 from coordinator.api import records, v1
+from coordinator.api.v1 import task_pb2
 from coordinator.common.rpc.channels import channel_options
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import open_channel
@@ -28,6 +29,7 @@ from tests.support.app_cluster import app_cluster
 from tests.support.faults.freezing import freeze, frozen
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
+from worker_agent.tasks.rpc.following import CONFIRM_S, LEASE_CHECK_S
 
 STREAMING = {
     f"{service.name}/{method.name}": method
@@ -245,6 +247,30 @@ async def test_no_stream_of_a_cut_off_daemon_is_silent(cluster):
         # This one comes last, because it kills the frozen worker.
         verdicts["LinkService/Relay"] = await verdict(relay_steps)
     assert not [f"{name}: {text}" for name, text in verdicts.items() if text]
+
+
+@pytest.mark.full
+async def test_a_subscription_outlasts_an_outage_of_only_the_masters(cluster):
+    """The shard's replicas confirm its primary, so the stream stays open and delivers the result."""
+    client = cluster.client()
+    flag = cluster.data_directory / "flag"
+    task = await asyncio.to_thread(client.tasks.submit, "hold", {"path": str(flag)}, user="ann")
+    (location,) = (await asyncio.to_thread(client.shards.locate, ["ann"])).locations
+    nodes = (await asyncio.to_thread(client.nodes.list)).nodes
+    (address,) = (view.node.grpc_address for view in nodes if view.node.id == location.primary)
+    credentials = await asyncio.to_thread(cluster.credentials)
+    async with open_channel(address, channel_options(), credentials, Role.WORKER) as channel:
+        scene = Scene(cluster, None, channel, "ann", task.id, None, None)
+        call = scene.open("TaskService/FollowTasks", subscriptions=[{"number": 1, "id": task.id}])
+        first = asyncio.ensure_future(call.read())
+        for master_id in cluster.master_ids:
+            await asyncio.to_thread(cluster.kill, master_id)
+        lease_s = cluster.config.session.session_lease_s
+        await asyncio.wait([first], timeout=lease_s + 2 * (LEASE_CHECK_S + CONFIRM_S))
+        await asyncio.to_thread(flag.touch)
+        (update,) = (await asyncio.wait_for(first, WAIT_S)).updates
+    assert not update.HasField("error")
+    assert update.task.state == task_pb2.TASK_STATE_SUCCEEDED
 
 
 @pytest.mark.full
