@@ -27,6 +27,7 @@ from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import open_channel
 from tests.support.app_cluster import app_cluster
 from tests.support.faults.freezing import freeze, frozen
+from tests.support.samples import block
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
 from worker_agent.tasks.rpc.following import CONFIRM_S, LEASE_CHECK_S
@@ -279,7 +280,8 @@ def test_followers_leave_a_frozen_master(cluster):
     first, *others = cluster.master_ids
     events = cluster.client(timeout_s=WAIT_S).events(follow=True, latest=1)
     seen = next(events)
-    options = ["--config", str(cluster.config_path), "shards", "list", "--watch", "--node", "w1", "-o", "json"]
+    _, *sample = block("concepts/shards.md", "Follow the map").split()
+    options = ["--config", str(cluster.config_path), *sample, "--node", "w1"]
     command = [sys.executable, "-c", "from coordinator.cli.main import main; main()", *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as watcher:
         try:

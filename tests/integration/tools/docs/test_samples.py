@@ -36,13 +36,14 @@ def running(tmp_path_factory: pytest.TempPathFactory, chromium_binary: Path, bub
 
     It has one worker, because each one imports the app again after every edit.
     """
-    home, gateway = tmp_path_factory.mktemp("home"), f"127.0.0.1:{free_ports(1)[0]}"
+    home = tmp_path_factory.mktemp("home")
+    gateway, critical = (f"127.0.0.1:{port}" for port in free_ports(2))
     config = make_config(1, 1)
     config = replace(
         config,
         placement=replace(config.placement, shards=4, replicas=1),
         browser=replace(config.browser, executable=str(chromium_binary)),
-        workers=(replace(config.workers[0], gateway_address=gateway),),
+        workers=(replace(config.workers[0], gateway_address=gateway, critical_address=critical),),
     )
     grpcurl = require_program(GRPCURL)
     # The cluster starts its own stand-in. This one is for the reader's commands, such as `clusterctl models check`.
@@ -68,7 +69,8 @@ def running(tmp_path_factory: pytest.TempPathFactory, chromium_binary: Path, bub
         (home / "assistant").mkdir()
         patch.chdir(home / "assistant")
         save_directory(quickstart_config().parent, config)
-        reader = Reader(home, {"127.0.0.1:7501": gateway, "127.0.0.1:7101": config.masters[0].grpc_address})
+        master = config.masters[0].grpc_address
+        reader = Reader(home, {"127.0.0.1:7501": gateway, "127.0.0.1:7551": critical, "127.0.0.1:7101": master})
         try:
             reader.start()
             yield reader
