@@ -27,7 +27,7 @@ from coordinator.common.tls.certificates import Role
 from coordinator.features.auth.access.guard import Guard
 from coordinator.features.auth.keys.grants import Grants
 from worker_agent.cluster.context import ASSIGNMENT_FILE, WorkerContext
-from worker_agent.cluster.labels import job_labels
+from worker_agent.cluster.labels import machine_labels
 from worker_agent.cluster.registration import Registrar
 from worker_agent.cluster.session.driver import HeartbeatObserver, SessionDriver
 from worker_agent.cluster.session.empty_hosts import NoLaunches, NoShards
@@ -174,7 +174,7 @@ def _describe_node(context: WorkerContext) -> Node:
         weight=settings.weight,
         version=build_version(),
         incarnation=secrets.token_hex(8),
-        labels=dict(settings.labels) if settings.stateless else job_labels(settings),
+        labels=dict(settings.labels),
         min_in_sync=context.config.state.min_in_sync,
         is_stateless=settings.stateless,
     )
@@ -192,6 +192,7 @@ def _create_session(context: WorkerContext, node: Node, accepted_cluster_id: str
         context.config.name,
         random.Random(),
         cluster_id=cluster_id,
+        machine_labels=machine_labels(context.settings),
         # Generations are log indexes of one cluster. Two restores of the same backup start from the same index.
         generation=stored.assignment.generation if stored and stored.cluster_id == cluster_id else 0,
         times=SessionTimeouts().slowed(context.slowdown),

@@ -14,9 +14,13 @@ def takes_root_jobs(settings: WorkerSettings) -> bool:
     return sys.platform != "win32" and os.geteuid() == 0 and (settings.allow_root_jobs or not settings.confine)
 
 
-def job_labels(settings: WorkerSettings) -> dict[str, str]:
-    """Return the labels by which jobs choose a shard worker."""
-    labels = {HOST_LABEL: local_hostname(), **dict(settings.labels)}
+def machine_labels(settings: WorkerSettings) -> dict[str, str]:
+    """Return the labels that a worker has beside its configured ones. An instance runs no jobs, and has none."""
+    labels: dict[str, str] = {}
+    if settings.stateless:
+        return labels
+    if HOST_LABEL not in dict(settings.labels):
+        labels[HOST_LABEL] = local_hostname()
     if takes_root_jobs(settings):
         labels[ROOT_LABEL] = ROOT_ALLOWED
     return labels

@@ -286,6 +286,26 @@ class Hello(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class MachineLabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NODE_FIELD_NUMBER: _builtins.int
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
     PROTOCOL_VERSION_FIELD_NUMBER: _builtins.int
@@ -293,6 +313,7 @@ class Hello(_message.Message):
     LAUNCHES_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_MAX_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    MACHINE_LABELS_FIELD_NUMBER: _builtins.int
     cluster_name: _builtins.str
     """Its configured cluster name. A mismatch is refused."""
     protocol_version: _builtins.int
@@ -311,6 +332,12 @@ class Hello(_message.Message):
     def launches(self) -> _containers.RepeatedCompositeFieldContainer[Global___LaunchReport]:
         """Launches that are running, or whose result has not been acknowledged."""
 
+    @_builtins.property
+    def machine_labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The labels that a shard worker derives from its machine, which the leader adds to the node's. They are apart from
+        those because a leader of cluster version 2 refuses a label that the worker was not admitted with.
+        """
+
     def __init__(
         self,
         *,
@@ -321,10 +348,11 @@ class Hello(_message.Message):
         launches: _abc.Iterable[Global___LaunchReport] | None = ...,
         cluster_version_max: _builtins.int = ...,
         cluster_id: _builtins.str = ...,
+        machine_labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version_max", b"cluster_version_max", "launches", b"launches", "node", b"node", "protocol_version", b"protocol_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_generation", b"applied_generation", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version_max", b"cluster_version_max", "launches", b"launches", "machine_labels", b"machine_labels", "node", b"node", "protocol_version", b"protocol_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

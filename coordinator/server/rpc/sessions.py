@@ -245,6 +245,7 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
         if caller is not None and caller.id != hello.node.id:
             _log.warning("session of worker %r refused: its certificate belongs to %s", hello.node.id, caller.uri)
             raise Forbidden(f"{caller.uri} may not open a session as worker {hello.node.id!r}, only as {caller.id!r}")
+        hello.node.labels.update(hello.machine_labels)
         constraints = constraints_of_caller(context)
         problem = self._check_hello(hello) or self._check_constraints(hello, constraints, context.peer())
         if problem:

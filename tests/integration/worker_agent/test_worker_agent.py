@@ -155,7 +155,8 @@ async def test_worker_sends_hello_and_obtains_a_lease(tmp_path: Path, master: Fa
         session = await master.session()
         hello = session.hello
         assert (hello.node.id, hello.node.zone, hello.node.weight) == ("w1", "z1", 2.0)
-        assert dict(hello.node.labels) == {"disk": "fast", "hostname": local_hostname()}
+        assert dict(hello.node.labels) == {"disk": "fast"}
+        assert dict(hello.machine_labels) == {"hostname": local_hostname()}
         assert (hello.node.grpc_address, hello.node.http_address) == (agent.grpc_address, agent.http_address)
         assert not agent.grpc_address.endswith(":0")
         assert (hello.cluster_name, hello.node.version, hello.applied_generation) == ("test", build_version(), 0)

@@ -39,7 +39,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import assert_never
 
@@ -138,10 +138,12 @@ class WorkerSession:
         rng: random.Random,
         *,
         cluster_id: str = "",
+        machine_labels: Mapping[str, str] | None = None,
         generation: int = 0,
         times: SessionTimeouts | None = None,
     ) -> None:
         self._node = node
+        self._machine_labels = machine_labels
         self._cluster_name = cluster_name
         self._rng = rng
         self._times = times or SessionTimeouts()
@@ -343,6 +345,7 @@ class WorkerSession:
             launches=launches,
             cluster_version_max=CLUSTER_VERSION,
             cluster_id=self._cluster_id,
+            machine_labels=self._machine_labels,
         )
         self._phase = Phase.HANDSHAKING
         self._deadline = _after(now, self._timeout_factor * self._times.welcome_s)
