@@ -251,10 +251,10 @@ async def test_no_stream_of_a_cut_off_daemon_is_silent(cluster):
 
 
 @pytest.mark.full
-async def test_a_subscription_outlasts_an_outage_of_only_the_masters(cluster):
+async def test_a_subscription_outlasts_an_outage_of_only_the_masters(cluster, tmp_path):
     """The shard's replicas confirm its primary, so the stream stays open and delivers the result."""
     client = cluster.client()
-    flag = cluster.data_directory / "flag"
+    flag = tmp_path / "flag"
     task = await asyncio.to_thread(client.tasks.submit, "hold", {"path": str(flag)}, user="ann")
     (location,) = (await asyncio.to_thread(client.shards.locate, ["ann"])).locations
     nodes = (await asyncio.to_thread(client.nodes.list)).nodes
