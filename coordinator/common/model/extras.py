@@ -55,7 +55,10 @@ def requires_framework(extra: str, feature: str) -> Iterator[None]:
 
 
 def _untested_versions(extra: str) -> dict[str, str]:
-    """Return the installed name and version for each requirement of an extra that has an upper bound and is unmet."""
+    """Return the installed name and version for each unmet requirement of an extra on a framework.
+
+    Those are the one that the extra is named after, and all that have an upper bound.
+    """
     from importlib import metadata  # These are slow, and every command imports this module.
 
     from packaging.requirements import Requirement
@@ -66,7 +69,8 @@ def _untested_versions(extra: str) -> dict[str, str]:
         return {}
     untested = {}
     for requirement in [Requirement(line) for line in lines if f'extra == "{extra}"' in line]:
-        if not any(each.operator == "<" for each in requirement.specifier):
+        has_upper_bound = any(each.operator == "<" for each in requirement.specifier)
+        if not has_upper_bound and requirement.name != extra:
             continue
         version = metadata.version(requirement.name)
         if not requirement.specifier.contains(version, prereleases=True):

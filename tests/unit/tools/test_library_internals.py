@@ -53,7 +53,7 @@ PATCHING_ASSIGNMENTS = {
         "owner.*",
     },
     "worker_agent/integrations/langgraph/unfinished.py": {"loop._first"},
-    "worker_agent/integrations/openai_agents/model.py": {"run_loop.get_model"},
+    "worker_agent/integrations/openai_agents/model.py": {"turn_input.get_model"},
     "worker_agent/integrations/openai_agents/tools.py": {
         "MCPUtil._extract_custom_data",
         "sys.modules['agents.tool'].maybe_invoke_function_tool_failure_error_function",
@@ -127,7 +127,7 @@ def test_every_private_import_is_bounded() -> None:
     paths = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py") if "_pb2" not in path.name]
     private = {name for path in paths for name in imported_names(path) if re.search(r"\._(?!_)", name)}
     assert private
-    unbounded = [name for name in private if not any("bound" in entry for entry in entries_of(name))]
+    unbounded = [name for name in private if not any(entry.keys() & {"bound", "trial"} for entry in entries_of(name))]
     assert not unbounded, f"use public names, or list these with a bound in {LIST}"
 
 
@@ -178,7 +178,7 @@ def test_every_entry_is_bounded_or_guarded(library: str) -> None:
     requirements = [each for each in map(Requirement, lines) if each.name == library]
     for entry in LIBRARIES[library]:
         assert entry["reason"]
-        if "guard" in entry:
+        if entry.keys() & {"guard", "trial"}:
             continue
         assert requirements, f"require {library}{entry['bound']} in pyproject.toml"
         for requirement in requirements:

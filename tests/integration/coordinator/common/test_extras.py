@@ -95,8 +95,7 @@ def test_the_status_names_a_plain_worker_once_the_cluster_has_an_app(tmp_path: P
 @pytest.mark.parametrize(
     ("adapter", "framework", "version"),
     [
-        ("openai_agents", "openai-agents", "0.28.0"),
-        ("openai_agents", "openai-agents", "99.0"),
+        ("openai_agents", "openai-agents", "0.30.0"),
         ("langgraph", "langgraph-prebuilt", "99.0"),
         ("pydantic_ai", "pydantic-ai-slim", "99.0"),
         ("deepagents", "deepagents", "99.0"),
@@ -118,7 +117,4 @@ finally:
 """
     done = subprocess.run([sys.executable, "-c", f"import sys{script}"], capture_output=True, text=True)
     assert done.stdout == "set()\n"
-    assert (
-        f"not tested with {framework} {version}; run `pip --python {sys.executable} install '{framework}<"
-        in done.stderr
-    )
+    assert f"with {framework} {version}; run `pip --python {sys.executable} install '{framework}" in done.stderr
