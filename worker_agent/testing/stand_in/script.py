@@ -34,6 +34,13 @@ class HttpError:
     status: int
     message: str = "The stand-in model was told to fail."
     retry_after_s: float | None = None
+    """Sent as the provider would: in a header, in Gemini's `retryDelay`, or in the message of an error in a stream."""
+    _: KW_ONLY
+    code: str | None = None
+    """The provider's own code, such as OpenAI's "insufficient_quota", Anthropic's "enforced_spend_limit_reached",
+    the id of a Gemini quota, the name of a Bedrock exception, or the reason of OpenRouter's moderation."""
+    in_stream: bool = False
+    """Whether a streamed request gets the status 200, and then the error as an event before any output."""
 
 
 class Hold:

@@ -21,7 +21,7 @@ from worker_agent.testing.stand_in.apis.embeddings import embed
 from worker_agent.testing.stand_in.apis.gemini import GeminiApi
 from worker_agent.testing.stand_in.apis.messages import MessagesApi
 from worker_agent.testing.stand_in.apis.responses import ResponsesApi
-from worker_agent.testing.stand_in.cache import PrefixCache
+from worker_agent.testing.stand_in.cache import CacheUse, PrefixCache
 from worker_agent.testing.stand_in.request import Json, ModelRequest, Refusal
 from worker_agent.testing.stand_in.script import HttpError, ModelReply
 
@@ -140,6 +140,8 @@ class Server:
             return self._complete_batch(api, request)
         reply = self._next_reply(request)
         if isinstance(reply, HttpError):
+            if reply.in_stream and request.is_streamed:
+                return await self._fail_in_stream(http, api, request, reply)
             return self._fail(api, reply)
         answer = self.generate(api, request, reply)
         if request.is_streamed:
@@ -165,9 +167,22 @@ class Server:
         return web.json_response(body, status=status, headers=self.headers)
 
     def _fail(self, api: Api, error: HttpError) -> web.Response:
-        response = self._json(api.render_error(Refusal(error.message, status=error.status)), error.status)
-        if error.retry_after_s is not None:
+        refusal = Refusal(error.message, status=error.status, code=error.code, retry_after_s=error.retry_after_s)
+        response = self._json(api.render_error(refusal), error.status)
+        if error.retry_after_s is not None and api.sends_retry_after:
             response.headers["Retry-After"] = f"{error.retry_after_s:g}"
+        return response
+
+    async def _fail_in_stream(
+        self, http: web.BaseRequest, api: Api, request: ModelRequest, error: HttpError
+    ) -> web.StreamResponse:
+        message = error.message
+        if error.retry_after_s is not None:
+            message += f" Please try again in {error.retry_after_s:g}s."
+        refusal = Refusal(message, status=error.status, code=error.code, retry_after_s=error.retry_after_s)
+        unused_answer = generate(request, ModelReply(), CacheUse())
+        response = await self._open_stream(http, api)
+        await self._send(response, api.refuse_stream(api.stream(request, unused_answer), refusal))
         return response
 
     def _refuse(self, api: Api, refusal: Refusal) -> web.Response:
@@ -189,8 +204,7 @@ class Server:
         self, http: web.BaseRequest, api: Api, events: Iterator[Event], *, reply: ModelReply, break_chars: int
     ) -> web.StreamResponse:
         before, after = _divide(list(events), break_chars)
-        response = web.StreamResponse(headers={"Content-Type": api.stream_type} | self.headers)
-        await response.prepare(http)
+        response = await self._open_stream(http, api)
         await self._send(response, before)
         if reply.hold:
             await reply.hold.stall()
@@ -200,6 +214,11 @@ class Server:
             await self._send(response, [api.error_event(_FAILURE)])
         elif reply.fault != "early_end":
             await self._send(response, after)
+        return response
+
+    async def _open_stream(self, http: web.BaseRequest, api: Api) -> web.StreamResponse:
+        response = web.StreamResponse(headers={"Content-Type": api.stream_type} | self.headers)
+        await response.prepare(http)
         return response
 
     async def _send(self, response: web.StreamResponse, events: list[Event]) -> None:

@@ -42,6 +42,8 @@ class Api(ABC):
     """One provider's wire format and rules."""
 
     stream_type = "text/event-stream"
+    sends_retry_after = True
+    """Whether an error's delay is in the header Retry-After."""
 
     @abstractmethod
     def find_key(self, headers: Mapping[str, str], query: Mapping[str, str]) -> str:
@@ -77,6 +79,10 @@ class Api(ABC):
     @abstractmethod
     def render_error(self, refusal: Refusal) -> Json:
         """Return the body of an error response."""
+
+    def refuse_stream(self, events: Iterator[Event], refusal: Refusal) -> list[Event]:
+        """Return a stream that fails before any output. `events` are those of a stream that succeeds."""
+        return [Event(self.render_error(refusal))]
 
     def error_event(self, message: str) -> Event:
         """Return the event of a server that fails during a stream."""

@@ -116,7 +116,13 @@ class ConverseApi(MessagesApi):
 
     def render_error(self, refusal: Refusal) -> Json:
         """Return the body of an error response, with the error type that matches its HTTP status."""
-        return {"__type": _ERROR_TYPES.get(refusal.status, "InternalServerException"), "message": refusal.message}
+        name = refusal.code or _ERROR_TYPES.get(refusal.status, "InternalServerException")
+        return {"__type": name, "message": refusal.message}
+
+    def refuse_stream(self, events: Iterator[Event], refusal: Refusal) -> list[Event]:
+        """Return `messageStart` and the exception, whose name begins in lower case in a stream."""
+        name = self.render_error(refusal)["__type"]
+        return [next(events), _Frame({"message": refusal.message}, name=name[0].lower() + name[1:], kind="exception")]
 
     def error_event(self, message: str) -> Event:
         """Return the frame for a server failure during a stream, which is a `modelStreamErrorException`."""

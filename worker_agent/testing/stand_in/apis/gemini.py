@@ -43,11 +43,14 @@ _STATUSES = {
     503: "UNAVAILABLE",
     504: "DEADLINE_EXCEEDED",
 }
+_DETAIL_TYPE = "type.googleapis.com/google.rpc"
 _CACHED_TOKENS_MIN = 4_096
 
 
 class GeminiApi(Api):
     """POST /v1beta/models/MODEL:generateContent, :streamGenerateContent and :countTokens."""
+
+    sends_retry_after = False
 
     def find_key(self, headers: Mapping[str, str], query: Mapping[str, str]) -> str:
         """Return the API key from the `x-goog-api-key` header, or from the query parameter `key`."""
@@ -140,8 +143,15 @@ class GeminiApi(Api):
             "message": refusal.message,
             "status": _STATUSES.get(refusal.status, "INTERNAL"),
         }
-        if refusal.code:
-            error["details"] = [{"@type": "type.googleapis.com/google.rpc.ErrorInfo", "reason": refusal.code}]
+        details: list[Json] = []
+        if refusal.code and refusal.status == 429:
+            details.append({"@type": f"{_DETAIL_TYPE}.QuotaFailure", "violations": [{"quotaId": refusal.code}]})
+        elif refusal.code:
+            details.append({"@type": f"{_DETAIL_TYPE}.ErrorInfo", "reason": refusal.code})
+        if refusal.retry_after_s is not None:
+            details.append({"@type": f"{_DETAIL_TYPE}.RetryInfo", "retryDelay": f"{refusal.retry_after_s:g}s"})
+        if details:
+            error["details"] = details
         return {"error": error}
 
 

@@ -66,7 +66,10 @@ class OpenRouterApi(ChatApi):
 
     def render_error(self, refusal: Refusal) -> Json:
         """Return the body of an error response, whose `code` is the HTTP status."""
-        return {"error": {"code": refusal.status, "message": refusal.message}}
+        error: Json = {"code": refusal.status, "message": refusal.message}
+        if refusal.status == 403 and refusal.code:
+            error["metadata"] = {"reasons": [refusal.code]}
+        return {"error": error}
 
 
 class VertexApi(GeminiApi):

@@ -155,8 +155,14 @@ class MessagesApi(Api):
 
     def render_error(self, refusal: Refusal) -> Json:
         """Return the body of an error response, with the error type that matches its HTTP status."""
-        error = {"type": _ERROR_TYPES.get(refusal.status, "api_error"), "message": refusal.message}
+        error: Json = {"type": _ERROR_TYPES.get(refusal.status, "api_error"), "message": refusal.message}
+        if refusal.code:
+            error["details"] = {"error_code": refusal.code}
         return {"type": "error", "error": error, "request_id": new_id("req_")}
+
+    def refuse_stream(self, events: Iterator[Event], refusal: Refusal) -> list[Event]:
+        """Return `message_start`, which has counted the prompt already, and the error."""
+        return [next(events), Event(self.render_error(refusal))]
 
     def error_event(self, message: str) -> Event:
         """Return the event for a server failure during a stream, which is an `overloaded_error`."""

@@ -57,7 +57,9 @@ class OpenAiApi(Api):
         """Return the body of an error response, with the error type that matches its HTTP status."""
         kind = "server_error" if refusal.status >= 500 else "invalid_request_error"
         code = refusal.code
-        if refusal.status == 429:
+        if refusal.status == 429 and code not in (None, "rate_limit_exceeded"):
+            kind = "insufficient_quota"
+        elif refusal.status == 429:
             kind = "requests"
             code = "rate_limit_exceeded"
         return {"error": {"message": refusal.message, "type": kind, "param": refusal.param, "code": code}}

@@ -125,6 +125,21 @@ class ResponsesApi(openai.OpenAiApi):
             assert isinstance(event.data, dict)
             yield replace(event, data=event.data | {"sequence_number": number})
 
+    def refuse_stream(self, events: Iterator[Event], refusal: Refusal) -> list[Event]:
+        """Return the events `created`, `in_progress`, `error` and `failed`. The last has no usage and no error type."""
+        created = next(events)
+        in_progress = next(events)
+        assert isinstance(created.data, dict)
+        error = self.render_error(refusal)["error"]
+        summary = {"code": error["code"] or error["type"], "message": error["message"]}
+        failed = created.data["response"] | {"status": "failed", "error": summary}
+        return [
+            created,
+            in_progress,
+            Event({"type": "error", "sequence_number": 2, "error": error}),
+            Event({"type": "response.failed", "sequence_number": 3, "response": failed}),
+        ]
+
     def error_event(self, message: str) -> Event:
         """Return the event for a server failure during a stream. As at OpenAI, the details are nested under "error"."""
         error = {"type": "server_error", "code": "server_error", "message": message, "param": None}
