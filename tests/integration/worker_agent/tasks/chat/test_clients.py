@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 import pytest
 import requests
-from openai import OpenAI, RateLimitError
+from openai import BadRequestError, OpenAI, RateLimitError
 
 from coordinator.client import TaskCancelled
 from coordinator.fleet.tasks.notices import DEFAULTS
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
+from tests.support.open_webui import TITLE_REQUEST
 from tests.support.providers import openai_environment
 from tests.support.waiting import WAIT_S, wait_until
 from worker_agent.sdk.caller_history import CLIENT_NOTE
@@ -89,10 +91,26 @@ def test_a_history_beyond_the_window_still_gets_a_reply(cluster: LocalCluster, m
 def test_a_side_request_is_metered_and_touches_no_thread(cluster: LocalCluster) -> None:
     """Open WebUI sends the chat's headers with its request for a title."""
     with chat_client(cluster, "cat") as client:
-        reply = client.chat.completions.create(model="plain", messages=[HI], extra_headers={"X-Thread-Id": "a"})
+        reply = client.chat.completions.create(
+            model="plain", messages=[TITLE_REQUEST], extra_headers={"X-Thread-Id": "a"}
+        )
     assert reply.usage
     assert reply.usage.total_tokens > 0
     assert not cluster.client().threads.list(user="cat").threads
+
+
+@pytest.mark.parametrize(("task", "thread"), [("buy", "a"), ("buy_in_order", "")])
+def test_a_side_request_runs_no_agent_and_keeps_an_approval(cluster: LocalCluster, task: str, thread: str) -> None:
+    """By default, Open WebUI asks the chat's own model for a title as soon as a reply has ended."""
+    headers = {"X-Thread-Id": thread} if thread else {}
+    user = f"title-{task}"
+    with chat_client(cluster, user) as client:
+        create = partial(client.chat.completions.create, model=task, extra_headers=headers)
+        question = create(messages=[HI]).choices[0].message.content
+        with pytest.raises(BadRequestError, match="TASK_MODEL_EXTERNAL=plain"):
+            create(messages=[TITLE_REQUEST])
+        answer = create(messages=[{"role": "user", "content": f"yes {question.split()[-1]}"}])
+    assert answer.choices[0].message.content.endswith("Bought hi: True")
 
 
 def test_a_stream_says_that_it_waits_for_the_provider(cluster: LocalCluster) -> None:

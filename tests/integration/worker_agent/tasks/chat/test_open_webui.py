@@ -1,4 +1,4 @@
-"""The real Open WebUI in Chromium, set up as the guide says. What the page shows and what the model gets must agree.
+"""The real Open WebUI in Chromium, with its default settings. What the page shows and what the model gets must agree.
 
 Install `open-webui` in an environment of its own, and set OPEN_WEBUI to its executable.
 """
@@ -6,6 +6,7 @@ Install `open-webui` in an environment of its own, and set OPEN_WEBUI to its exe
 from __future__ import annotations
 
 import os
+import re
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -28,11 +29,10 @@ pytestmark = [
     pytest.mark.skipif("OPEN_WEBUI" not in os.environ, reason="OPEN_WEBUI does not name an executable"),
 ]
 TIMEOUT_MS = 30_000
-SIDE_REPLY = '{"title": "A trip to Oslo", "tags": ["Travel"], "follow_ups": ["What should I see?"], "queries": []}'
 
 
 class Script:
-    """Numbers the agent's replies. Open WebUI's own prompts begin with a heading."""
+    """Numbers the agent's replies. Their numbers show that each message runs the agent once."""
 
     def __init__(self) -> None:
         self.turns: list[ModelRequest] = []
@@ -40,8 +40,6 @@ class Script:
         self.is_down = False
 
     def __call__(self, request: ModelRequest) -> str | ModelReply | HttpError:
-        if request.prompt.startswith("### Task:") and "JSON" in request.prompt:
-            return SIDE_REPLY
         if self.is_down:
             return HttpError(503)
         self.turns.append(request)
@@ -69,7 +67,6 @@ def url(script: Script, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
             guide = {
                 "OPENAI_API_BASE_URL": f"http://{gateway_address(cluster, 'w1')}/v1",
                 "OPENAI_API_KEY": cluster.client().tokens.create("webui", user="ann"),
-                "TASK_MODEL_EXTERNAL": "plain",
             }
             # It needs neither an account nor a download of its own embedding model.
             offline = {
@@ -88,7 +85,7 @@ def url(script: Script, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
                 finally:
                     server.kill()
             names = {each.name for each in cluster.client().tasks.list().tasks}
-            assert names == {"ask", "plain"}
+            assert names == {"ask"}
 
 
 def is_listening(server: subprocess.Popen[bytes], port: int) -> bool:
@@ -134,7 +131,7 @@ async def test_a_conversation(url: str, script: Script, chromium_binary: Path, t
 async def chat_edit_and_regenerate(page: Page, script: Script) -> None:
     await send(page, "I am going to Oslo")
     await see_reply(page, 1)
-    await see(page, "What should I see?")
+    await expect(page).to_have_title(re.compile("^I am going to Oslo"), timeout=TIMEOUT_MS)
     await send(page, "My salary is 90k")
     await see_reply(page, 2)
     assert script.last_texts() == ["I am going to Oslo", "This is reply number 1.", "My salary is 90k"]
