@@ -4,6 +4,8 @@ ModelError          uses an attempt
 |- ModelOutage      waits for the provider
 |- StepOutage       uses an attempt, after any delay that the provider asks for
 `- ModelRefusal     fails the task at once
+
+runtime/llm/provider_errors.py decides for the errors that a provider itself reports.
 """
 
 from __future__ import annotations
@@ -14,8 +16,7 @@ import os
 import re
 import socket
 import ssl
-import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from typing import Self
@@ -24,23 +25,15 @@ from coordinator.common.model.errors import CoordinatorError
 from worker_agent.errors import Outage, PermanentError, ProviderOutage, RetryAfter
 
 DETAIL_CHARS_MAX = 600
-_NO_CREDIT_400 = re.compile(
-    "'code': 'billing_hard_limit_reached'"
-    "|'message': '(?:Your credit balance is too low|You have reached your specified (?:workspace )?API usage limits)"
-)
-"""With the field's name, because a 400 may quote the request."""
-_BAD_REQUEST_EVENT = re.compile(
-    r"'(?:code|type)': '?(?:4(?!01|02|08|29)\d\d\b|invalid_|context_length|content_|request_too_large|not_found)"
-)
 _TOO_LONG = re.compile(
     r"context[_ ](?:length|window|size|limit)|(?:prompt|input) is too long|input token count"
     r"|maximum (?:prompt|model) length|request[_ ]too[_ ]large|returned HTTP 413"
+    r"|input tokens exceeded|reduce the length of the messages"
     r"|too many (?:input )?tokens(?!, please wait| per )",  # The exceptions are Bedrock's rate limits.
     re.IGNORECASE,
 )
 """How providers and servers say that a prompt does not fit. They have no common code for it."""
 BAD_REQUEST_STATUSES = (400, 415, 422)
-_UNAVAILABLE_MODEL_STATUSES = (403, 404, 410)
 _MISUSE = {"UnsupportedProtocol", "LocalProtocolError"}
 _UNSENT = {"ConnectError", "ConnectTimeout", "PoolTimeout", "ProxyError", "MaxRetryError", *_MISUSE}
 """The classes of httpx and urllib3 that say that the provider has not seen a request."""
@@ -99,48 +92,6 @@ def says_too_long(message: str) -> bool:
 def fault_of(error: BaseException) -> str:
     """Return the provider's fault that an exception reports, or ""."""
     return error.fault if isinstance(error, ModelError | Outage) else ""
-
-
-def status_error(host: str, status: int, headers: Mapping[str, str], body: str, keys: Iterable[str]) -> ModelError:
-    """Return the exception for an HTTP error."""
-    with suppress(ValueError):
-        body = str(json.loads(body))
-    detail = _safe_detail(body, keys)
-    delay_s = requested_delay_s(headers, time.time())
-    if _has_no_credit(status, detail):
-        fault = f"the model endpoint at {host} reports that the account has no credit left"
-        return _unanswered(fault, f" (HTTP {status}): {detail}", delay_s)
-    fault = f"the model endpoint at {host} returned HTTP {status}"
-    if status in (401, 403):  # Providers quote a part of the rejected key, so leave out their message.
-        fault += "; check the API key for this provider"
-        rest = ""
-    else:
-        rest = f": {detail}" + ("; check the base URL and the model's name" if status == 404 else "")
-    # OpenAI also uses 429 for a request that no wait lets in.
-    if status >= 500 or status in (401, 408) or (status == 429 and "request too large" not in detail.lower()):
-        outage = _unanswered(fault, rest, delay_s)
-        outage.is_rate_limit = status == 429
-        return outage
-    if status < 400:
-        return ModelError.of_provider(fault, rest)
-    refusal = ModelRefusal.of_provider(fault, rest)
-    refusal.is_bad_request = status in BAD_REQUEST_STATUSES
-    refusal.is_model_unavailable = status in _UNAVAILABLE_MODEL_STATUSES
-    return refusal
-
-
-def _unanswered(fault: str, rest: str, delay_s: float) -> ModelOutage:
-    outage = ModelOutage(fault + rest, delay_s)
-    outage.fault = fault
-    outage.is_unanswered = True
-    return outage
-
-
-def event_error(host: str, event: object, keys: Iterable[str]) -> ModelError:
-    """Return the exception for an error that the provider has reported after the status 200."""
-    detail = _safe_detail(str(event), keys)
-    kind = ModelRefusal if _BAD_REQUEST_EVENT.search(detail) else ModelOutage
-    return kind.of_provider(f"the model endpoint at {host} sent an error in its reply", f": {detail}")
 
 
 def early_end_error(host: str) -> ModelError:
@@ -218,19 +169,6 @@ def _causes(error: BaseException) -> list[BaseException]:
         if not inner:
             return chain
         chain.append(inner[0])
-
-
-def _safe_detail(message: str, keys: Iterable[str]) -> str:
-    for key in filter(None, keys):
-        message = message.replace(key, "[key]")
-    message = re.sub(r"\bsk-[\w*-]+", "[key]", message)  # The openai package removes the key from its errors' requests.
-    return " ".join(message.split())[:DETAIL_CHARS_MAX]
-
-
-def _has_no_credit(status: int, detail: str) -> bool:
-    if status == 400:
-        return bool(_NO_CREDIT_400.search(detail))
-    return status == 402 or (status == 429 and "insufficient_quota" in detail)
 
 
 def requested_delay_s(headers: Mapping[str, str], now_unix_s: float) -> float:

@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.providers import OPENAI
 from worker_agent.common.metrics import record
-from worker_agent.common.model_errors import ModelError, ModelOutage, is_sent, status_error, transport_error
+from worker_agent.common.model_errors import ModelError, ModelOutage, is_sent, transport_error
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.batching import TaskBatcher
 from worker_agent.runtime.llm.accounts import Account
@@ -20,6 +20,7 @@ from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.health import watch_request
 from worker_agent.runtime.llm.messages import Reply
+from worker_agent.runtime.llm.provider_errors import event_error, status_error
 from worker_agent.runtime.llm.providers import record_rate_limit
 from worker_agent.runtime.llm.reading import MALFORMED, PartialReply
 from worker_agent.runtime.metering.attribution import already_metered
@@ -104,6 +105,9 @@ async def _send(calls: list[_Call]) -> None:
         response = await _post(calls)
         try:
             content = response.json()
+            if content.get("error") and not content.get("choices"):
+                _set_billable(calls, False)
+                raise event_error(host, content["error"], [calls[0].account.key])
             choices = sorted(content["choices"], key=lambda choice: choice.get("index", 0))
             # The usage of a batch is not itemized, and llama.cpp reports only that of the first prompt.
             shared = content if len(calls) == 1 else {}

@@ -24,7 +24,7 @@ from worker_agent.common.model_errors import BAD_REQUEST_STATUSES, ModelRefusal,
 from worker_agent.runtime.llm.dialect import Dialect
 from worker_agent.runtime.llm.documents import DocumentTexts
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
-from worker_agent.runtime.llm.outages import find_outage
+from worker_agent.runtime.llm.outages import classify, find_outage
 from worker_agent.runtime.llm.refused import Refusals, file_digest
 from worker_agent.runtime.resources import Resources
 
@@ -130,7 +130,8 @@ class Fitting[M]:
         if find_outage(error):  # An account without credit can get the status of a bad request.
             return []
         refused = await self.fit(prompt)
-        remedies = self._shorten(refused) if says_too_long(str(error)) else self._simplify(prompt, error)
+        is_too_long = says_too_long(str(error)) or says_too_long(str(classify(error)))
+        remedies = self._shorten(refused) if is_too_long else self._simplify(prompt, error)
         suspected = self._suspected
         for remedy in remedies:
             fitted = await self.fit(prompt)
@@ -169,7 +170,8 @@ class Fitting[M]:
         """Enable the next fix for an error unrelated to length on each iteration, and yield its description."""
         dialect = self._dialect
         status = getattr(error, "status_code", None)
-        is_bad_request = error.is_bad_request if isinstance(error, ModelRefusal) else status in BAD_REQUEST_STATUSES
+        refusal = error if isinstance(error, ModelRefusal) else classify(error)  # An error in a stream has no status.
+        is_bad_request = refusal.is_bad_request if isinstance(refusal, ModelRefusal) else status in BAD_REQUEST_STATUSES
         earlier = prompt[: self._latest_message(prompt)]
         if is_bad_request:  # This comes first, because it loses nothing.
             self._suspected = replace(self._suspected, has_repeated_roles=True)

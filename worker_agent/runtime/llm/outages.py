@@ -22,12 +22,11 @@ from worker_agent.common.model_errors import (
     ModelOutage,
     ModelRefusal,
     StepOutage,
-    event_error,
-    status_error,
     transport_error,
 )
 from worker_agent.errors import Outage, PermanentError, RetryAfter, Throttled, user_facing
 from worker_agent.runtime.llm.metered_http import requests_adapter
+from worker_agent.runtime.llm.provider_errors import event_error, status_error
 from worker_agent.runtime.llm.recognition import billed_api, environment_secrets, keys_of, meterable
 from worker_agent.runtime.replay.entries.failures import is_replayed, original_of, restarts_step
 
@@ -115,7 +114,12 @@ def _meaning(error: BaseException, seen: tuple[BaseException, ...]) -> Meaning:
             request = requests_adapter.Request(request)
         if _is_model_call(request):
             own = _translate(error, request)
-    return own or of_cause
+    meaning = own or of_cause
+    if isinstance(meaning, ModelError) and type(error).__module__.startswith("pydantic_ai."):
+        from worker_agent.runtime.llm.library.failures import refine  # Other apps may not have the library.
+
+        return refine(meaning, error)
+    return meaning
 
 
 def _decide(error: BaseException, seen: tuple[BaseException, ...]) -> BaseException:

@@ -79,7 +79,7 @@ class Providers:
                 raise
             finally:
                 ended_s = time.perf_counter()
-                if reading.is_billable:  # Timeouts count. Refusals do not, or a failing provider would look fast.
+                if reading.is_charged:  # Timeouts count. Refusals do not, or a failing provider would look fast.
                     record_usage(reading.usage())
                     record("gpt_response_time", 1000 * (ended_s - started_s))
                     record("gpt_thinking_time", 1000 * ((reading.answered_at_s or ended_s) - started_s))

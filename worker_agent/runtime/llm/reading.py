@@ -74,8 +74,8 @@ class PartialReply:
         """The `perf_counter` time at which a streamed answer began."""
         self.pieces = 0
         """How many pieces of text, reasoning or tool calls a stream has sent. Each is at least one token."""
-        self.error = ""
-        """A failure that the provider has reported in spite of the status 200."""
+        self.error: object = None
+        """The first failure that the provider has reported in spite of the status 200, as parsed JSON."""
         self.has_error_event = False
         """Whether `error` came from a stream event of the form `{"error": ...}`."""
         self.counted: Usage | None = None
@@ -85,6 +85,8 @@ class PartialReply:
         self._call_numbers = CallNumbers()
         self._is_stream = False
         self._has_announced_output = False
+        self._opening_count: Usage | None = None
+        """The count with which Anthropic opens a stream. It names output tokens before there are any."""
         self._other_bytes = 0
         """The size of the output that `reply` does not hold, such as further choices. It adds to the token estimate."""
         self._counts = ProviderCounts(has_output=request.operation != "embeddings")
@@ -95,6 +97,19 @@ class PartialReply:
     def is_counted(self) -> bool:
         """Whether the provider's final count has arrived."""
         return bool(self.counted and (self.reply.finish_reason or not self._is_stream))
+
+    @property
+    def has_output(self) -> bool:
+        """Whether the model has sent, announced or counted any output."""
+        reply = self.reply
+        if self.pieces or self._has_announced_output or reply.text or reply.reasoning or reply.tool_calls:
+            return True
+        return bool(self.counted and self.counted.output_tokens and self.counted != self._opening_count)
+
+    @property
+    def is_charged(self) -> bool:
+        """Whether the call costs anything. An error before any output is free, like one with an HTTP status."""
+        return self.is_billable and (not self.error or self.has_output)
 
     @property
     def has_reasoned_silently(self) -> bool:
@@ -117,7 +132,7 @@ class PartialReply:
 
     def usage(self) -> Usage:
         """Return the tokens used so far. What the provider has not counted is estimated."""
-        if not self.is_billable:
+        if not self.is_charged:
             return Usage()
         counted = self.counted or Usage(self.request.input_tokens)
         if self.is_counted:
@@ -139,7 +154,8 @@ class PartialReply:
         """
         self._read_usage(response)
         if response.get("error") and not response.get("choices"):
-            self.error = str(response["error"])
+            self.error = self.error or response["error"]  # `response.failed` repeats an error, without its type.
+            self._has_announced_output |= bool(response.get("output"))
         elif self.request.operation not in ("chat", "text_completion"):
             self.reply.text = str(response.get("text") or "")
         elif "candidates" in response:
@@ -157,7 +173,7 @@ class PartialReply:
         self._read_usage(event)
         match event:
             case {"error": error} if error:
-                self.error = str(error)
+                self.error = self.error or error
                 self.has_error_event = True
             case {"choices": [*choices]}:
                 for choice in choices:
@@ -165,7 +181,7 @@ class PartialReply:
             case {"candidates": [*candidates]}:
                 self._add_candidates(candidates)
             case {"type": "error"}:
-                self.error = str(event)
+                self.error = self.error or event
             case {"type": kind, "response": response} if kind in _ENDS:
                 self.read(response)  # It repeats the whole reply, which therefore does not begin now.
                 return
@@ -264,7 +280,7 @@ class PartialReply:
                 self.assume_usual_output()
                 self.counted = None
             case "failed":
-                self.error = str(response.get("error"))
+                self.error = self.error or "the response has failed"
             case "incomplete":
                 reason = (response.get("incomplete_details") or {}).get("reason") or "incomplete"
                 reply.finish_reason = "length" if reason == "max_output_tokens" else reason
@@ -288,6 +304,8 @@ class PartialReply:
             case {"type": "response.output_item.added", "item": {"type": kind}}:
                 self._has_announced_output = True
                 self.calls_tool |= kind in _CLIENT_CALLS
+            case {"partial_image_index": _}:
+                self._has_announced_output = True
             case {"type": str(kind), "delta": str(piece)}:
                 self.pieces += 1
                 if kind in _TEXT_DELTAS:
@@ -310,6 +328,7 @@ class PartialReply:
         match event:
             case {"type": "message_start", "message": message}:
                 self._read_usage(message)
+                self._opening_count = self.counted
             case {"type": "message_delta", "delta": delta}:
                 self.reply.finish_reason = delta.get("stop_reason") or ""
             case {"type": "content_block_start", "content_block": block}:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import pytest
 
 from coordinator.api.v1.task_pb2 import Task, TaskAttempt
-from worker_agent.common.model_errors import ModelError, early_end_error, event_error, status_error, transport_error
+from worker_agent.common.model_errors import ModelError, early_end_error, transport_error
+from worker_agent.runtime.llm.provider_errors import event_error, status_error
 from worker_agent.tasks.dispatcher.obstacles import cause_of, public_cause_of
 
 HOST = "llm.example"
 ERRORS = [
-    *(status_error(HOST, status, {}, "my diagnosis", ()) for status in (302, 400, 401, 402, 404, 429, 503)),
+    *(status_error(HOST, status, {}, "my diagnosis", ()) for status in (302, 400, 401, 402, 403, 404, 429, 503)),
     event_error(HOST, "my diagnosis", ()),
     early_end_error(HOST),
     transport_error(HOST, ConnectionRefusedError(111, "my diagnosis")),

@@ -23,12 +23,12 @@ from coordinator.common.model.errors import TaskCancelled
 from coordinator.common.model.usage import Usage
 from coordinator.common.runtime.shielding import shield
 from worker_agent.common.metrics import record
-from worker_agent.common.model_errors import cut_off_error, early_end_error
+from worker_agent.common.model_errors import ModelOutage, cut_off_error, early_end_error
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.health import watch_request
-from worker_agent.runtime.llm.library.failures import may_be_billed, translate
+from worker_agent.runtime.llm.library.failures import is_stream_event, may_be_billed, translate
 from worker_agent.runtime.llm.library.handover import Handover
 from worker_agent.runtime.llm.messages import Reply
 from worker_agent.runtime.llm.providers import host_of
@@ -76,7 +76,7 @@ class ReportedModel(WrapperModel):
         run_context: Any = None,
     ) -> AsyncGenerator[StreamedResponse]:
         """See `Model.request_stream`."""
-        reading = _Reading(self._describe(messages, model_settings, model_request_parameters))
+        reading = _Reading(self._describe(messages, model_settings, model_request_parameters), is_streamed=True)
         handover = Handover()
 
         async def transfer() -> parts.ModelResponse:
@@ -114,8 +114,9 @@ class ReportedModel(WrapperModel):
 class _Reading(PartialReply):
     """A `PartialReply` that is filled from Pydantic AI's response, or from its stream on each call of `usage`."""
 
-    def __init__(self, request: ModelRequest) -> None:
+    def __init__(self, request: ModelRequest, *, is_streamed: bool = False) -> None:
         super().__init__(request)
+        self.is_streamed = is_streamed
         self.stream: StreamedResponse | None = None
         self.on_content: Callable[[], object] = lambda: None
 
@@ -182,6 +183,10 @@ async def _translated(reading: _Reading, transfer: Callable[[], Awaitable[parts.
     except Exception as error:
         reading.is_billable = bool(reading.stream or reading.counted) or may_be_billed(error)
         failure = translate(error, host_of(reading.request))
+        if reading.is_streamed and is_stream_event(error):
+            reading.is_billable = bool(reading.stream and reading.stream.get().parts)
+            if isinstance(failure, ModelOutage):
+                failure.is_unanswered = not reading.is_billable
         if failure:
             raise failure from None
         raise

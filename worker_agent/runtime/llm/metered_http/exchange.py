@@ -34,7 +34,6 @@ from worker_agent.common.model_errors import (
     ModelRefusal,
     is_sent,
     refusal_json,
-    status_error,
     transport_error,
 )
 from worker_agent.errors import Throttled
@@ -45,6 +44,7 @@ from worker_agent.runtime.llm.metered_http.receiver import Receiver
 from worker_agent.runtime.llm.metered_http.recording import Recording
 from worker_agent.runtime.llm.metered_http.stream import MeteredStream
 from worker_agent.runtime.llm.metered_http.stream_usage import UsageFilter, UsageOption
+from worker_agent.runtime.llm.provider_errors import status_error
 from worker_agent.runtime.llm.providers import KeyOwner, record_rate_limit
 from worker_agent.runtime.llm.recognition import is_signed_for_aws
 from worker_agent.runtime.metering.call import ModelRequest

@@ -9,13 +9,14 @@ from typing import Any
 
 from worker_agent.common.model_errors import (
     ModelError,
+    ModelOutage,
     cut_off_error,
     early_end_error,
-    event_error,
     unfinished_arguments_error,
 )
 from worker_agent.runtime.llm.metered_http.ending import Ending
 from worker_agent.runtime.llm.metered_http.framing import Framing
+from worker_agent.runtime.llm.provider_errors import event_error
 from worker_agent.runtime.llm.providers import KeyOwner, host_of
 from worker_agent.runtime.llm.reading import MALFORMED, PartialReply
 from worker_agent.runtime.metering.call import ModelRequest
@@ -128,7 +129,10 @@ class Receiver:
     def failure(self) -> ModelError | None:
         """Return what is wrong with the reply, as far as that is known yet."""
         if self.reading.error:
-            return event_error(self.host, self.reading.error, self.account.keys)
+            error = event_error(self.host, self.reading.error, self.account.keys)
+            if isinstance(error, ModelOutage):
+                error.is_unanswered = not self.reading.has_output
+            return error
         if not self._is_text or not (self._is_complete or self._ending.has_end):
             return None
         is_stream = self._has_seen_event or self._framing.is_binary or "event-stream" in self.content_type

@@ -16,6 +16,7 @@ from worker_agent.runtime.llm.defaults import is_openai_reasoning_model, reply_t
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.metered_http.exchange import Exchange
 from worker_agent.runtime.llm.metered_http.stream_usage import UsageFilter
+from worker_agent.runtime.llm.provider_errors import status_error
 from worker_agent.runtime.llm.providers import KeyOwner
 from worker_agent.runtime.llm.proxy import rules
 from worker_agent.runtime.llm.proxy.routes import BETA_QUERY, Models, Route, error_body
@@ -183,8 +184,13 @@ async def _forward_reply(call: _Call, upstream: Any, request: web.BaseRequest) -
     from aiohttp import web
 
     status = upstream.status_code
-    if status in (401, 403):  # Providers quote a part of the rejected key.
-        return error_response(502, f"the model endpoint returned HTTP {status}; check the worker's key")
+    # With these two, providers quote a part of the key.
+    if status == 401:
+        return error_response(502, "the model endpoint returned HTTP 401; check the worker's key")
+    if status == 403:
+        body = (await upstream.aread()).decode(errors="replace")
+        refusal = status_error(call.account.host, status, headers={}, body=body, keys=[call.account.key])
+        return error_response(403, str(refusal))
 
     headers = {name: upstream.headers[name] for name in _FORWARDED_HEADERS if name in upstream.headers}
     if not upstream.is_success:

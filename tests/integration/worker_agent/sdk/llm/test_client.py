@@ -267,7 +267,7 @@ async def test_exhausted_credit_is_named(tester: AppTester, provider: Provider) 
     with pytest.raises(ModelOutage) as raised:
         await ask(tester)
     fault = raised.value.fault
-    assert fault == "the model endpoint at 127.0.0.1 reports that the account has no credit left"
+    assert fault == "the model endpoint at 127.0.0.1 returned HTTP 429; the account has no credit or quota left"
     assert (await ask(tester))["text"] == "HI"
 
 

@@ -177,14 +177,14 @@ async def test_unfinished_uploads_are_not_kept_in_memory(tasks: Tasks) -> None:
         gc.enable()
 
 
-@pytest.mark.parametrize("status", [400, 401, 500])
+@pytest.mark.parametrize("status", [400, 401, 403, 500])
 async def test_errors_do_not_show_the_key(tasks: Tasks, provider: Provider, status: int) -> None:
     async def handler() -> tuple[int, str]:
         async with current_context().llm.proxy() as proxy:
             refusal, _ = await post(proxy, CHAT), await post(proxy, CHAT)
             return refusal
 
-    provider.script.append(failure(status, KEY[:6] if status == 401 else KEY))
+    provider.script.append(failure(status, KEY[:6] if status in (401, 403) else KEY))
     seen_status, text = await tasks.call(handler)
     assert (seen_status, KEY[:6] in text + tasks.model_calls[0].error) == (502 if status == 401 else status, False)
 
