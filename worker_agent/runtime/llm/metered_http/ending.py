@@ -65,13 +65,18 @@ class Ending:
         """Whether anything has arrived that a client would take for the end of the reply."""
         return self.has_done_marker or self._has_final_event or bool(self._reading.reply.finish_reason)
 
+    @property
+    def is_other_api(self) -> bool:
+        """Whether the events so far belong to an unknown API that has the same path."""
+        return self._has_unknown_event and not self._has_known_event
+
     def is_early(self) -> bool:
         """Return whether a stream that stops now has ended before its final event."""
         finish_reason = self._reading.reply.finish_reason
         if finish_reason:
             return finish_reason in _BROKEN_REASONS
-        if self._has_unknown_event and not self._has_known_event:
-            return False  # Another API has the same path, and its final event is unknown.
+        if self.is_other_api:
+            return False  # Its final event is unknown.
         is_ended = self._has_final_event or (self.has_done_marker and not self._has_typed_event)
         # A gateway that has lost its provider may still end the stream properly.
         return not is_ended or self.has_unfinished_arguments()

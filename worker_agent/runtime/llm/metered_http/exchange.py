@@ -11,7 +11,8 @@ The caller gets the provider's response unchanged, with six exceptions:
 - So is an error after the status 200, if an app's client would report it without the request. Frameworks keep only the
   text of `response.failed`, for example, and outages.py could not tell their exception from the app's own.
 - During an outage, a call that is only a part of a step is sent again (replay/operations/resending.py). That happens
-  only while the caller has seen nothing of the response. Each try has its own reservation.
+  only while the caller has seen nothing of the response. Each try has its own reservation. A provider may refuse
+  a request inside its stream, so such a caller gets a stream only once its output has begun.
 
 charge.py holds the reservation, receiver.py reads the reply, and stream.py passes a stream on.
 """
@@ -101,7 +102,7 @@ class Exchange:
         away without cancelling `send`.
         """
         self._is_streamed = False
-        """Whether a stream of events has begun. After that, the request is never sent again."""
+        """Whether a stream has begun that is no mere refusal. After that, the request is never sent again."""
         self._has_stream = False
         """Whether a `MeteredStream` reads the response, and ends the call."""
         self._begin_try()
@@ -239,7 +240,7 @@ class Exchange:
             response = await send()
             self._read_headers(response)
             if self._has_stream:
-                self._stream_of(response).start(self._pace())
+                await self._start_stream(response)
                 return response
             try:
                 body = await response.aread() if self._needs_body(response) else b""
@@ -256,7 +257,7 @@ class Exchange:
             response = send()
             self._read_headers(response)
             if self._has_stream:
-                self._stream_of(response).start_blocking()
+                self._start_stream_blocking(response)
                 return response
             try:
                 body = response.read() if self._needs_body(response) else b""
@@ -299,6 +300,27 @@ class Exchange:
 
         threading.Thread(target=copy_context().run, args=(transfer,), name="model call", daemon=True).start()
         return outcome.future.result()
+
+    async def _start_stream(self, response: Any) -> None:
+        """Start to read a stream. If the request could be sent again, wait until it is known whether it must be."""
+        stream = self._stream_of(response)
+        stream.start(self._pace())
+        if self._wait is None or self._charge.is_sent_first:
+            return
+        try:
+            await asyncio.wrap_future(stream.decided)
+        except BaseException:
+            await response.aclose()
+            raise
+        self._is_streamed = self._receiver.reading.is_charged
+
+    def _start_stream_blocking(self, response: Any) -> None:
+        stream = self._stream_of(response)
+        stream.start_blocking()
+        if self._wait is None or not self._charge.may_block:
+            return
+        stream.decided.result()
+        self._is_streamed = self._receiver.reading.is_charged
 
     def _stream_of(self, response: Any) -> MeteredStream:
         return MeteredStream(

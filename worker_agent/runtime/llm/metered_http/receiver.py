@@ -67,6 +67,13 @@ class Receiver:
         """Whether the provider will send nothing more."""
         return self._is_complete or self._ending.has_done_marker
 
+    @property
+    def has_begun(self) -> bool:
+        """Whether a stream is past the point at which the provider could refuse the request."""
+        if self.reading.error:
+            return self.reading.has_output
+        return self.reading.has_output or self._ending.has_end or self._ending.is_other_api or not self._is_text
+
     def take_whole(self, body: bytes) -> None:
         """Store and parse a complete response body."""
         if self.has_events:

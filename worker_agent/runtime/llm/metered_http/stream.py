@@ -14,8 +14,8 @@ import asyncio
 import threading
 from collections import deque
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
-from concurrent.futures import wait
-from contextlib import closing
+from concurrent.futures import Future, InvalidStateError, wait
+from contextlib import closing, suppress
 from contextvars import copy_context
 from functools import cache, partial
 from typing import Any
@@ -56,11 +56,22 @@ class MeteredStream:
         """The number of text pieces that the attempt had emitted before this reply's first text arrived."""
         self._held: list[bytes] = []
         """Chunks held back until the output batching timer (`Ticker`) next fires. They are not metered yet."""
+        self.decided: Future[None] = Future()
+        """Resolves when the reply has begun, or the stream has ended without one."""
         charge.on_attempt_end = self._on_attempt_end
 
     def _on_attempt_end(self) -> None:
         self._release_held()
-        self._buffer.put(TaskCancelled("the attempt has ended"))
+        self._end(TaskCancelled("the attempt has ended"))
+
+    def _end(self, last: Failure) -> None:
+        """Tell the reader that the stream has ended, and what to raise."""
+        self._buffer.put(last)
+        self._decide()
+
+    def _decide(self) -> None:
+        with suppress(InvalidStateError):  # Another thread may be first, or the waiter may have cancelled it.
+            self.decided.set_result(None)
 
     def _pass_on(self, decoded: bytes) -> None:
         """Meter decompressed bytes, and pass them to the caller unless they end a failed or truncated reply."""
@@ -68,6 +79,8 @@ class MeteredStream:
         self._unsent.append(decoded)
         if not self._receiver.hides_end():
             self._flush()
+        if not self.decided.done() and self._receiver.has_begun:
+            self._decide()
 
     def _flush(self, *, is_last: bool = False) -> None:
         data = b"".join(self._unsent)
@@ -140,9 +153,9 @@ class MeteredStream:
             self._charge.abandon()
         finally:
             if self._charge.is_sent_first:
-                self._buffer.put(last)
+                self._end(last)
             else:  # The caller's next call may need the quota that this one has reserved.
-                self._charge.settled.add_done_callback(lambda _: self._buffer.put(last))
+                self._charge.settled.add_done_callback(lambda _: self._end(last))
 
     async def _read(self, chunks: AsyncIterable[bytes]) -> None:
         pace = self._pace
@@ -229,7 +242,7 @@ class MeteredStream:
             last = error
             self._break_off(error)
         self._charge.settlement_blocking()
-        self._buffer.put(last)
+        self._end(last)
 
     def _close(self) -> None:
         # The garbage collector closes streams in any thread.

@@ -62,7 +62,7 @@ def refund(cents: int) -> str:
         ask_agent,
         *(
             pytest.param(lambda ctx, run=run: run(ctx, refund, "responses"), id=run.__name__, marks=pytest.mark.full)
-            for run in (with_langgraph, with_openai_agents, with_pydantic_ai)
+            for run in (with_openai_agents, with_pydantic_ai)
         ),
     ],
 )
@@ -72,6 +72,15 @@ async def test_openais_errors_in_a_stream(fail: Any, handler: Any) -> None:
     limited = await fail(handler, RATE_LIMIT)
     assert (type(limited), limited.is_rate_limit, limited.delay_s) == (ModelOutage, True, 2.5)
     assert isinstance(await fail(handler, TOO_LARGE), ModelRefusal)
+
+
+@pytest.mark.full
+async def test_a_graph_waits_out_errors_in_a_stream(request: pytest.FixtureRequest) -> None:
+    """Its model call is only a part of a node, so the call itself is sent again."""
+    request.getfixturevalue("model").script += [NO_CREDIT, RATE_LIMIT, "Hello."]
+    async with running(lambda ctx: with_langgraph(ctx, refund, "responses")) as tester:
+        await tester.run("task", user="ann")
+    assert [bool(call.usage.tokens) for call in tester.model_calls] == [False, False, True]
 
 
 async def test_a_programs_errors(fail: Any) -> None:

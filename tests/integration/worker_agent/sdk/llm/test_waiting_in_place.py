@@ -121,6 +121,24 @@ async def test_the_call_is_sent_again_and_charged_once(agent: Agent, ask: Callab
     assert [bool(each.usage.tokens) for each in agent.tester.model_calls] == [False, False, False, True]
 
 
+def streaming_responses() -> str:
+    with openai.OpenAI(max_retries=0) as client:
+        events = client.responses.create(model="gpt-4o", input="hi", stream=True)
+        return "".join(each.delta for each in events if each.type == "response.output_text.delta")
+
+
+async def streaming_with_ctx() -> str:
+    return (await current_context().llm.chat("hi", model="openai:gpt-4o", stream=True)).text
+
+
+@pytest.mark.parametrize("ask", [streaming, streaming_responses, on_another_loop, streaming_with_ctx])
+async def test_a_refusal_inside_a_stream_is_waited_out_too(agent: Agent, ask: Callable[[], Any]) -> None:
+    """The client sees only the stream that succeeds, and the step does not repeat its refund."""
+    agent.model.script += [HttpError(429, in_stream=True), HttpError(429, code="insufficient_quota", in_stream=True)]
+    assert (await agent.run(ask), agent.refunds) == ("Done.", 1)
+    assert [bool(each.usage.tokens) for each in agent.tester.model_calls] == [False, False, True]
+
+
 async def test_it_gives_up_after_an_hour_including_the_clients_own_retries(agent: Agent) -> None:
     def ask() -> None:
         with suppress(httpx.HTTPStatusError):
