@@ -253,7 +253,10 @@ class AppTester:
         if len(body) > BODY_BYTES_MAX:
             raise PayloadTooLarge(f"the request body exceeds {BODY_BYTES_MAX} bytes; send less")
         request = WebhookRequest(path, query, headers or {}, body)
-        request = replace(request, id=await webhook.verify(request))
+        verified = await webhook.verify(request)
+        if isinstance(verified, Reply):
+            return verified
+        request = replace(request, id=verified)
         if isinstance(routed := await webhook.route(request, self._app.submittable()), Reply):
             return routed
         submission = task_pb2.TaskSubmission(

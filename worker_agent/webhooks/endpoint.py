@@ -22,6 +22,7 @@ ARGUMENTS_BYTES_MAX = 4 * PAYLOAD_INLINE_BYTES_MAX
 """Fits the largest body, also if every byte has to be escaped."""
 CHECKED_ITEMS_MAX = 20_000
 """Encoding this many takes about 10 ms."""
+_BODY_HEADERS = ("content-length", "content-type", "transfer-encoding")
 
 
 @dataclass(frozen=True)
@@ -52,8 +53,11 @@ class Webhook:
                 "cover the path, so an event for one could be replayed at the other; give each its own, or use one path"
             )
 
-    async def verify(self, request: WebhookRequest) -> str:
-        """Return the id of a genuine request. Raises the verifier's error."""
+    async def verify(self, request: WebhookRequest) -> str | Reply:
+        """Return the id of a genuine request, or the response to a challenge. Raises the verifier's error."""
+        response = self.verifier.answer_challenge(request)
+        if response is not None:
+            return self._check_reply(response, "a Reply or None")
         if not isinstance(event_id := await self.verifier.verify(request), str) or not event_id:
             raise InvalidRequest(f"the verifier of webhook {self.path} must return the event's id, or raise Forbidden")
         return event_id
@@ -90,4 +94,16 @@ class Webhook:
             raise InvalidRequest(
                 f"webhook {self.path} returned an invalid Reply; give a str, a type like text/xml and a status from 200"
             )
+        for name, value in reply.headers.items():
+            if not _is_valid_header(name, value):
+                raise InvalidRequest(
+                    f"webhook {self.path} returned an invalid Reply with the header {name!r:.100}; "
+                    "give one line of ASCII, and leave the headers that describe the body to the gateway"
+                )
         return reply
+
+
+def _is_valid_header(name: object, value: object) -> bool:
+    if not isinstance(name, str) or not isinstance(value, str) or name.lower() in _BODY_HEADERS:
+        return False
+    return bool(re.fullmatch(r"[\w-]+", name, re.ASCII)) and value.isascii() and value.isprintable()

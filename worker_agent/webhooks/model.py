@@ -12,6 +12,7 @@ from urllib.parse import parse_qsl
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.options import DAY_S
+from worker_agent.common.protocol.webhooks import Reply
 
 WAIT_S_MAX = 45.0
 """A response must arrive within the 60 s that proxies allow."""
@@ -89,6 +90,14 @@ class Verifier(ABC):
     def credential(self) -> object:
         """Return a value that is equal for verifiers that accept the same requests. Default: class and attributes."""
         return type(self), vars(self)
+
+    def answer_challenge(self, request: WebhookRequest) -> Reply | None:
+        """Return the response if a request only tests the endpoint, and None if it is an event for `verify`.
+
+        Args:
+            request: The request as it arrived, from anybody.
+        """
+        return None
 
     @abstractmethod
     async def verify(self, request: WebhookRequest) -> str:

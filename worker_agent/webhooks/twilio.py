@@ -12,6 +12,9 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import product
 from urllib.parse import urlencode, urlsplit
 
 from coordinator.common.model.errors import Forbidden, InvalidRequest
@@ -22,12 +25,44 @@ from worker_agent.webhooks.model import Verifier, WebhookRequest
 BODY_BYTES_MAX = 64 << 10
 """A message has up to 1,600 characters, each of up to 12 bytes. Decoding precedes the check of the signature."""
 
+_ALGORITHMS = ("HMAC_SHA1", "HMAC_SHA256")
 _NUMBER = r"(?:(?:whatsapp|messenger|rcs):)?\+?[0-9]{3,20}"
 _SENDER = re.compile(r"From\S")
 """Could begin the real sender: a number, a SIP or client address, "Anonymous" or an alphanumeric id."""
 _ADDRESS = re.compile(r"From(?:\+?[0-9]{3}|\w{1,20}:)")
 _PLACES = ("FromCity", "FromCountry", "FromState", "FromZip")
 _NAME = re.compile(r"[A-Za-z][^+]*")
+
+
+class Signatures:
+    """Checks `X-Twilio-Signature` with the account's auth token, and with its shared key if it has one."""
+
+    def __init__(self, auth_token: str, shared_key: str) -> None:
+        with requires_extra("webhooks", "Twilio"):
+            from twilio.request_validator import RequestValidator
+        if not auth_token:
+            raise ValueError("the Twilio auth token is empty; copy it from the Twilio console")
+        self._validators = [RequestValidator(each) for each in (auth_token, shared_key) if each]
+        self._has_shared_key = bool(shared_key)
+
+    def check(self, request: WebhookRequest, urls: Sequence[str]) -> str:
+        """Return the signature of a request for one of these URLs. Raises Forbidden."""
+        from twilio.request_validator import get_signature_algorithm
+
+        signature = request.headers.get("x-twilio-signature", "")
+        settings = request.headers.get("x-twilio-webhooks-signature-settings", "")
+        algorithm = get_signature_algorithm(settings).upper()
+        if algorithm not in _ALGORITHMS:  # The library would write a line to the log for each such request.
+            raise Forbidden(f"the signature's algorithm is unknown; choose {' or '.join(_ALGORITHMS)} at Twilio")
+        if signature and len(request.body) <= BODY_BYTES_MAX:
+            with suppress(InvalidRequest, ValueError):
+                for validator, url in product(self._validators, urls):
+                    if validator.validate(url, request.form, signature, algorithm):
+                        return signature
+        if settings and not self._has_shared_key:
+            raise Forbidden("the request says that a shared key has signed it; pass that key's secret as shared_key")
+        secret = "shared_key" if settings else "the auth token"
+        raise Forbidden(f"X-Twilio-Signature is missing or wrong; check {secret} and the url")
 
 
 class Twilio(Verifier):
@@ -39,26 +74,23 @@ class Twilio(Verifier):
     remember_s = 100 * 366 * DAY_S
     """The signature has no time, so a captured request stays valid."""
 
-    def __init__(self, auth_token: str, *, url: str) -> None:
+    def __init__(self, auth_token: str, *, url: str, shared_key: str = "") -> None:
         """Create a verifier.
 
         Args:
             auth_token: The account's auth token.
             url: The public address that precedes the webhook's path, such as "https://agent.example.com". Twilio signs
                 it, and a proxy's headers could be forged.
+            shared_key: The secret of the shared key, if a webhook rule in Twilio's console signs with one.
 
         Raises:
             ValueError: An argument is invalid.
             ConfigError: The webhooks extra is not installed.
         """
-        with requires_extra("webhooks", "Twilio"):
-            from twilio.request_validator import RequestValidator
-        if not auth_token:
-            raise ValueError("the Twilio auth token is empty; copy it from the Twilio console")
+        self._signatures = Signatures(auth_token, shared_key)
         parts = urlsplit(url)
         if parts.scheme not in ("http", "https") or not parts.hostname or re.search("[?#@]", url):
             raise ValueError("invalid url for Twilio; give the public address, such as https://agent.example.com")
-        self._validator = RequestValidator(auth_token)
         self._url = url.rstrip("/")
 
     async def verify(self, request: WebhookRequest) -> str:
@@ -72,17 +104,7 @@ class Twilio(Verifier):
             InvalidRequest: The body or the query is malformed.
         """
         url = self._url + request.path + (f"?{request.query_string}" if request.query_string else "")
-        signature = request.headers.get("x-twilio-signature", "")
-        try:
-            is_signed = (
-                signature
-                and len(request.body) <= BODY_BYTES_MAX
-                and self._validator.validate(url, request.form, signature)
-            )
-        except InvalidRequest, ValueError:
-            is_signed = False
-        if not is_signed:
-            raise Forbidden("X-Twilio-Signature is missing or wrong; check the auth token and the verifier's url")
+        signature = self._signatures.check(request, [url])
         _check_boundaries(url, request.form)
         if resumed := request.query.get("resume"):
             return resumed

@@ -27,6 +27,7 @@ from worker_agent.sdk.context import Context, current_context
 from worker_agent.sdk.steps import Step
 from worker_agent.webhooks import Outcome, Reply, Submit, WebhookRequest
 from worker_agent.webhooks.call_socket import CallSocketVerifier
+from worker_agent.webhooks.twilio import Signatures
 
 API_TIMEOUT_S = 30
 RING_S = 30
@@ -56,6 +57,7 @@ class Phone:
         speech: Mapping[str, str] | None = None,
         countries: Collection[str] | None = None,
         minute_usd: float | None = None,
+        shared_key: str = "",
         api_url: str = "https://api.twilio.com",
     ) -> None:
         """Create the channel. In Twilio's console, send the number's calls to URL/channels/phone#rc=3&rp=all.
@@ -68,13 +70,14 @@ class Phone:
             speech: Attributes of Twilio's <ConversationRelay>, such as `{"language": "en-GB"}`.
             countries: Those that may be called, such as `["US", "CA"]`. By default, only that of `number`.
             minute_usd: What to charge for a minute. By default $0.10 in the US and Canada, and $0.25 elsewhere.
+            shared_key: The secret of the shared key, if a webhook rule in Twilio's console signs with one.
             api_url: That of another Twilio region.
 
         Raises:
             ValueError: An argument is invalid.
             ConfigError: The webhooks extra is not installed.
         """
-        self._verifier = webhooks.Twilio(auth_token, url=url)
+        self._verifier = webhooks.Twilio(auth_token, url=url, shared_key=shared_key)
         if not url.startswith("https://"):
             raise ValueError(f"Twilio connects calls only over TLS, but url is {url!r}; use an https:// address")
         reserved = sorted({*menu.OWN_ATTRIBUTES, "url"}.intersection(speech or ()))
@@ -85,7 +88,7 @@ class Phone:
 
         self._client = Client(account_sid, auth_token, http_client=TwilioHttpClient(timeout=API_TIMEOUT_S))
         self._client.api.base_url = api_url
-        self._auth_token = auth_token
+        self._signatures = Signatures(auth_token, shared_key)
         self._number = number
         self._tariff = Tariff(number, countries=countries, price_usd=minute_usd, defaults=MINUTE)
         self._menu = Menu(url=url, auth_token=auth_token, attributes=speech or {})
@@ -176,7 +179,7 @@ class Phone:
             register_task(app, function, channel=self.name, action=action, priority="P0" if is_caller_waiting else "")
         verifier = self._verifier
         app.webhook(menu.PATH, verify=verifier, reply=self._reply, wait_s=verifier.wait_s_max)(self._accept)
-        app.webhook(menu.SOCKET_PATH, verify=_CallSocket(self._auth_token, self._menu, task))(lambda _: None)
+        app.webhook(menu.SOCKET_PATH, verify=_CallSocket(self._signatures, self._menu, task))(lambda _: None)
 
     async def _accept(self, request: WebhookRequest) -> Submit | Reply:
         event = self._menu.on_request(request)
@@ -231,18 +234,14 @@ class _CallSocket(CallSocketVerifier):
 
     covers_path = True
 
-    def __init__(self, auth_token: str, call_menu: Menu, task: str) -> None:
-        from twilio.request_validator import RequestValidator
-
-        self._validator = RequestValidator(auth_token)
+    def __init__(self, signatures: Signatures, call_menu: Menu, task: str) -> None:
+        self._signatures = signatures
         self._menu = call_menu
         self._task = task
 
     async def verify(self, request: WebhookRequest) -> str:
-        signature = request.headers.get("x-twilio-signature", "")
         urls = [self._menu.socket_url, f"{self._menu.socket_url}/"]  # Twilio may sign a handshake's URL with a slash.
-        if not any(self._validator.validate(url, {}, signature) for url in urls):
-            raise Forbidden("X-Twilio-Signature is missing or wrong; check the auth token and the channel's url")
+        self._signatures.check(request, urls)
         return "handshake"
 
     def admit(self, request: WebhookRequest) -> AdmittedCall:

@@ -223,8 +223,8 @@ class RawRequest:
     id: str = ""
 
 
-class VerifyWebhook(Request[str]):
-    """Authenticate a webhook request, and return its id. Raises Forbidden if it is not genuine."""
+class VerifyWebhook(Request[str | Reply]):
+    """Return a webhook request's id, or the response to a challenge. Raises Forbidden if it is not genuine."""
 
     request: RawRequest
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 BODY_BYTES_MAX = 256 << 10
 """The largest body of a webhook request.
@@ -47,6 +47,8 @@ class Reply:
     content_type: str = "text/plain"
     """The body's media type, without a charset parameter. The charset is always UTF-8."""
     status: int = 200
+    headers: dict[str, str] = field(default_factory=dict)
+    """Further headers, other than those that describe the body."""
 
 
 NO_CONTENT = Reply(status=204)

@@ -104,6 +104,8 @@ class WebhookRoutes:
         body = await read_anonymous_body(request, BODY_BYTES_MAX)
         try:
             raw = await self._verify(path, request, body)
+            if isinstance(raw, Reply):  # Anybody may send a challenge, so its sender stays anonymous.
+                return _to_response(raw)
             admit_caller(request, f"webhook {path}")
             routed, reply = await self._call(RouteWebhook(raw))
             if routed is not None:
@@ -119,12 +121,7 @@ class WebhookRoutes:
                 raise CoordinatorError(f"webhook {path} failed; see the worker's log") from None
             raise
         assert reply is not None
-        return web.Response(
-            body=reply.body.encode(errors="replace"),
-            status=reply.status,
-            content_type=reply.content_type,
-            charset="utf-8",
-        )
+        return _to_response(reply)
 
     async def _take_call(self, path: str, request: web.Request) -> web.StreamResponse:
         def audit_refusal(error: Forbidden) -> None:
@@ -138,14 +135,18 @@ class WebhookRoutes:
                 raise
 
         try:
-            raw = await self._verify(path, request, b"")
+            verified = await self._verify(path, request, b"")
         except Forbidden as error:
             audit_refusal(error)
             raise
+        if isinstance(verified, Reply):
+            return _to_response(verified)
+        raw = verified
         admit_caller(request, f"webhook {path}")
         return await self.calls.serve(request, admit)
 
-    async def _verify(self, path: str, request: web.Request, body: bytes) -> RawRequest:
+    async def _verify(self, path: str, request: web.Request, body: bytes) -> RawRequest | Reply:
+        """Return the request with its id, or the response to a challenge."""
         size_bytes = len(body) + len(request.raw_path) + sum(len(name + value) for name, value in request.raw_headers)
         checks = self._large_checks if size_bytes > SMALL_BYTES_MAX else self._small_checks
         async with checks[path]:
@@ -154,11 +155,12 @@ class WebhookRoutes:
             raw = RawRequest(path, query, headers, base64.b64encode(body).decode())
             check = asyncio.ensure_future(self._call(VerifyWebhook(raw)))
             try:
-                return replace(raw, id=await shield(check))
+                verified = await shield(check)
             except asyncio.CancelledError:  # Keep the place, or callers that hang up could pile up work.
                 with suppress(CoordinatorError):
                     await check
                 raise
+        return verified if isinstance(verified, Reply) else replace(raw, id=verified)
 
     async def _run(self, raw: RawRequest, routed: Routed, deadline_s: float) -> Reply:
         blobs = self._router.blobs(routed.user)
@@ -198,3 +200,13 @@ class WebhookRoutes:
                 return await self._host.call(command)
         except TimeoutError:
             raise Unreachable(f"the app's webhook code did not return within {CALL_TIMEOUT_S:g} s") from None
+
+
+def _to_response(reply: Reply) -> web.Response:
+    return web.Response(
+        body=reply.body.encode(errors="replace"),
+        status=reply.status,
+        headers=reply.headers,
+        content_type=reply.content_type,
+        charset="utf-8",
+    )

@@ -21,6 +21,7 @@ from xml.etree import ElementTree
 import aiohttp
 import openai
 import pytest
+from standardwebhooks.webhooks import Webhook
 
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.fleet.tasks.notices import FAILED_TEXT
@@ -243,6 +244,16 @@ async def test_twilio_is_verified_behind_nginx(cluster: LocalCluster, nginx: str
     statuses = [(await deliver(nginx, request, **forged))[0] for _ in range(6)]
     assert set(statuses) == {200}  # w3 may not submit, so the proxy leaves it out.
     assert len(tasks_of(cluster, sender)) == 1
+
+
+@full
+async def test_a_gateway_answers_a_challenge(cluster: LocalCluster) -> None:
+    """The response's header comes from the handler process."""
+    url = f"http://{gateway_address(cluster, 'w1')}/events"
+    async with aiohttp.ClientSession() as http, http.post(url, headers={"webhook-challenge": "abc="}) as response:
+        assert response.status == 204
+        answer = response.headers["webhook-challenge-response"]
+    assert answer == Webhook(webhooks.SECRET).endpoint_verification_response("abc=")
 
 
 @full

@@ -1,5 +1,6 @@
 """Webhooks and their verifiers, in memory."""
 
+import base64
 import importlib
 import io
 import json
@@ -13,6 +14,8 @@ from xml.etree import ElementTree
 
 import pytest
 from pydantic import BaseModel, model_validator
+from standardwebhooks.webhooks import Webhook, WebhookAsymmetricSigner
+from twilio.request_validator import RequestValidator
 
 from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.common.model.errors import ConfigError, Forbidden, InvalidRequest, Unreachable
@@ -212,6 +215,7 @@ async def test_pub_sub_checks_the_token_and_caches_the_keys(monkeypatch: pytest.
         (Submit("note", {"text": "hi"}, user=""), "invalid user"),
         (Submit("note", user="ann"), "text"),
         (Reply(content_type="a/b\r\nX: y"), "invalid Reply"),
+        (Reply(headers={"X-A": "b\r\nX: y"}), "invalid Reply"),
         ("text", "return a Submit"),
     ],
 )
@@ -293,3 +297,57 @@ def test_the_openapi_document_asks_no_token_for_a_webhook() -> None:
     operation = openapi_document(Catalog(), Scope(), ["/sms"])["paths"]["/sms"]["post"]
     assert operation["security"] == []
     assert {"200", "204"} <= operation["responses"].keys()
+
+
+@pytest.mark.parametrize("algorithm", ["HMAC_SHA1", "HMAC_SHA256"])
+async def test_twilio_may_sign_with_a_shared_key(algorithm: str) -> None:
+    """The auth token still serves for other requests, and a verifier that lacks the key says so."""
+    plain = sms(ANN, "hi")
+    form = WebhookRequest("/sms", body=plain.body).form
+    settings = f"key=webhooks_sharedkey_1,algorithm={algorithm}"
+    signature = RequestValidator("shared").compute_signature(f"{PUBLIC_URL}/sms", form, algorithm)
+
+    def request(settings: str) -> WebhookRequest:
+        headers = {"X-Twilio-Signature": signature, "X-Twilio-Webhooks-Signature-Settings": settings}
+        return WebhookRequest("/sms", "", headers, plain.body)
+
+    with pytest.raises(Forbidden, match="shared_key"):
+        await Twilio(TWILIO_TOKEN, url=PUBLIC_URL).verify(request(settings))
+    verifier = Twilio(TWILIO_TOKEN, url=PUBLIC_URL, shared_key="shared")
+    assert await verifier.verify(request(settings))
+    assert await verifier.verify(WebhookRequest("/sms", "", plain.headers, plain.body))
+    with pytest.raises(Forbidden, match="algorithm"):
+        await verifier.verify(request("key=1,algorithm=NONE"))
+    with pytest.raises(Forbidden):
+        await Twilio(TWILIO_TOKEN, url=PUBLIC_URL, shared_key="other").verify(request(settings))
+
+
+async def test_a_challenge_is_answered_and_starts_no_task() -> None:
+    """It need not be signed, and its body is no event even if it is."""
+    app = make_app("/in", StandardWebhooks(SECRET), lambda request: Submit("note", request.json(), user="ann"))
+    signed = standard_request("/in", {"text": "hi"})
+    async with AppTester(app) as tester:
+        for headers in {}, signed.headers:
+            reply = await tester.webhook("/in", signed.body, headers | {"Webhook-Challenge": "abc="})
+            assert reply.status == 204
+            Webhook(SECRET).verify_endpoint_verification_response("abc=", reply.headers["webhook-challenge-response"])
+        assert not tester.state.get("ann")
+
+
+async def test_a_standard_webhook_may_be_signed_with_a_private_key() -> None:
+    """The signature is valid for one endpoint, and the public key cannot serve as a secret."""
+    signer = WebhookAsymmetricSigner("whsk_" + base64.b64encode(bytes(range(32))).decode())
+    with pytest.raises(ValueError, match="endpoint_id"):
+        StandardWebhooks(signer.public_key())
+    with pytest.raises(ValueError, match="endpoint_id"):
+        StandardWebhooks(SECRET, endpoint_id="ep_1")
+    verifier = StandardWebhooks(signer.public_key(), endpoint_id="ep_1")
+    now = datetime.now(UTC)
+
+    def request(endpoint_id: str) -> WebhookRequest:
+        headers = {"webhook-id": "one", "webhook-timestamp": str(int(now.timestamp()))}
+        return WebhookRequest("/in", "", headers | {"webhook-signature": signer.sign(endpoint_id, "one", now, "")})
+
+    assert await verifier.verify(request("ep_1")) == "one"
+    with pytest.raises(Forbidden):
+        await verifier.verify(request("ep_2"))
