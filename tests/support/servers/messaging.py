@@ -16,6 +16,7 @@ import queue
 import re
 import threading
 from collections import defaultdict, deque
+from collections.abc import Callable
 from contextlib import suppress
 from email import message_from_bytes, policy
 from typing import Any, NamedTuple
@@ -23,7 +24,7 @@ from urllib.error import HTTPError
 from urllib.parse import parse_qsl, urlsplit
 from urllib.request import Request, urlopen
 
-from tests.support.webhooks import TWILIO_TOKEN
+from tests.support.webhooks import TWILIO_TOKEN, Signed, twilio_request
 from tools.dev.stand_in import QuietHandler, StandInServer
 
 BOT_TOKEN, BOT_SECRET = "4242:bot-token-0123456789", "webhook-secret-0123456789"
@@ -42,6 +43,24 @@ class Sent(NamedTuple):
     buttons: tuple[str, ...] = ()
     """What each one sends back."""
     file: bytes = b""
+    topic: int = 0
+
+
+class Queued(NamedTuple):
+    """An SMS that Twilio has accepted, and may yet fail to deliver."""
+
+    sid: str
+    address: str
+    callback_url: str
+
+    def callback(self, status: str, error_code: int = 0) -> Signed:
+        """Return Twilio's report of a new status. It neither sends nor signs the URL's fragment."""
+        assert self.callback_url, "the sender has asked for no status callback"
+        fields = {"MessageSid": self.sid, "SmsSid": self.sid, "MessageStatus": status, "SmsStatus": status}
+        if error_code:
+            fields["ErrorCode"] = str(error_code)
+        url = self.callback_url.partition("#")[0]
+        return twilio_request(url, From=NUMBER, To=self.address, ApiVersion="2010-04-01", **fields)
 
 
 class Provider(StandInServer):
@@ -120,6 +139,11 @@ class BotApi(Provider):
         """The links that Telegram would have fetched."""
         self.typing: dict[str, int] = defaultdict(int)
         """By address, how often the indicator was shown."""
+        self.typing_topic = 0
+        """Where it was last shown."""
+        self.deleted_topics: set[int] = set()
+        self.forbidden: dict[str, str] = {}
+        """By address, why nothing may be sent there, such as "bot was blocked by the user"."""
         self.entities: dict[str, list[tuple[str, str]]] = defaultdict(list)
         """By address, the type and the text of each valid formatted range."""
         self.with_buttons: dict[tuple[str, int], str] = {}
@@ -192,6 +216,7 @@ class BotApi(Provider):
             if fields["action"] != "typing":
                 return self._error(400, "Bad Request: wrong parameter action in request")
             self.typing[str(fields["chat_id"])] += 1
+            self.typing_topic = int(fields.get("message_thread_id", 0))
         elif method == "editMessageReplyMarkup":
             if str(fields["chat_id"]) in self.down:
                 return _BAD_GATEWAY
@@ -232,20 +257,26 @@ class BotApi(Provider):
         rows = fields.get("reply_markup", {}).get("inline_keyboard", [])
         buttons = tuple(each["callback_data"] for row in rows for each in row)
         entities = fields.get("entities", [])
+        topic = int(fields.get("message_thread_id", 0))
+        if address in self.forbidden:
+            self.tries[address] += 1
+            return self._error(403, f"Forbidden: {self.forbidden[address]}")
 
         problem = _text_problem(text, entities) if method == "sendMessage" else _file_problem(method, file, fields)
         if any(not 0 < len(each.encode()) <= 64 for each in buttons):
             problem = "BUTTON_DATA_INVALID"
         if "parse_mode" in fields:
             problem = "can't parse entities: this server takes only a list of entities"
+        if topic in self.deleted_topics:
+            problem = "message thread not found"
         if problem:
             return self._error(400, f"Bad Request: {problem}")
 
-        entities = entities[:100]  # Telegram drops the others without an error.
+        entities = _without_links_over_code(entities)[:100]  # Telegram drops the others without an error.
         if not fields.get("link_preview_options", {}).get("is_disabled"):
             self.previews += re.findall(r"https?://\S+", text) + [each["url"] for each in entities if "url" in each]
         self.entities[address] += [(each["type"], _covered(text, each)) for each in entities]
-        status = self._accept(address, Sent(method, text, buttons, file))
+        status = self._accept(address, Sent(method, text, buttons, file, topic))
         if status != 200:
             return _BAD_GATEWAY if status == 502 else self._error(status, "Failed")
         message_id = next(self._ids)
@@ -267,6 +298,16 @@ def _covered(text: str, entity: dict[str, Any]) -> str:
     """Return an entity's text. Raises UnicodeDecodeError if it starts or ends within a character."""
     start = 2 * entity["offset"]
     return text.encode("utf-16-le")[start : start + 2 * entity["length"]].decode("utf-16-le")
+
+
+def _without_links_over_code(entities: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Keep only the code of a link and code that overlap, as Telegram does."""
+
+    def units(entity: dict[str, Any]) -> range:
+        return range(entity["offset"], entity["offset"] + entity["length"])
+
+    code = {unit for each in entities if each["type"] == "code" for unit in units(each)}
+    return [each for each in entities if each["type"] != "text_link" or code.isdisjoint(units(each))]
 
 
 def _text_problem(text: str, entities: list[dict[str, Any]]) -> str:
@@ -303,19 +344,37 @@ class TwilioApi(Provider):
 
     _MESSAGES = f"/2010-04-01/Accounts/{ACCOUNT_SID}/Messages"
 
-    def file(self, content: bytes) -> str:
-        """Store a file, and return its URL."""
+    def __init__(self) -> None:
+        super().__init__()
+        self.queued: list[Queued] = []
+        self.refuses_callbacks = False
+        """Whether it finds every callback's URL invalid, as it does if the host has an underscore."""
+        self.before_response: Callable[[Queued], object] = lambda _: None
+        """Called once a message is queued, because its callbacks can overtake the response."""
+        self._misses: dict[str, int] = {}
+        self._numbers = itertools.count(1)
+
+    def file(self, content: bytes, *, misses: int = 0) -> str:
+        """Store a file, and return its URL. The first `misses` requests get 404, as for a file that is very new."""
         self.files[path := f"{self._MESSAGES}/MM1/Media/ME{len(self.files)}"] = content
+        self._misses[path] = misses
         return self.url + path
 
     def _serve(self, path: str, fields: dict[str, Any], authorization: str) -> Answer:
         if authorization != "Basic " + base64.b64encode(f"{ACCOUNT_SID}:{TWILIO_TOKEN}".encode()).decode():
             return 401, {"code": 20003, "message": "Authenticate", "status": 401}
-        if path in self.files:
+        if self._misses.get(path):
+            self._misses[path] -= 1
+        elif path in self.files:
             return 200, self.files[path]
         if path != f"{self._MESSAGES}.json":
             return 404, {"code": 20404, "message": "Not found", "status": 404}
+        if self.refuses_callbacks and "StatusCallback" in fields:
+            return 400, {"code": 21609, "message": "The StatusCallback URL is not a valid URL", "status": 400}
         is_valid = fields["From"] == NUMBER and 0 < len(fields["Body"]) <= 1600
         if (status := self._accept(fields["To"], Sent("sms", fields["Body"])) if is_valid else 400) != 200:
             return status, {"code": 21610 if status == 400 else 20000 + status, "message": "Failed", "status": status}
-        return 201, {"sid": "SM1", "status": "queued"}
+        queued = Queued(f"SM{next(self._numbers):032x}", fields["To"], fields.get("StatusCallback", ""))
+        self.queued.append(queued)
+        self.before_response(queued)
+        return 201, {"sid": queued.sid, "status": "queued"}

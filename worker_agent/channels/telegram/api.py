@@ -28,6 +28,10 @@ class BadRequest(PermanentError):
     """Telegram has refused a request's content. It may accept the same in another form."""
 
 
+class TopicNotFound(PermanentError):
+    """The user has deleted the topic, or the bot no longer has topics."""
+
+
 class Conflict(Outage):
     """The bot has a webhook, or another program is polling for its updates."""
 
@@ -58,9 +62,9 @@ class BotClient:
         status, body = await _request("POST", f"{self._methods_url}/{method}", TIMEOUT_S, json=parameters)
         return _result_of(status, body)
 
-    async def upload(self, kind: str, chat_id: str, file: File) -> None:
-        """Send a file as a "photo", a "voice" or a "document"."""
-        form = aiohttp.FormData({"chat_id": chat_id}, quote_fields=False)
+    async def upload(self, kind: str, chat: dict[str, str], file: File) -> None:
+        """Send a file as a "photo", a "voice" or a "document". `chat` has the parameters that say where."""
+        form = aiohttp.FormData(chat, quote_fields=False)
         filename = " ".join(file.filename.split()) or "file"  # A header has only one line.
         assert isinstance(file.content, bytes)  # `deliver` has downloaded it.
         form.add_field(kind, io.BytesIO(file.content), filename=filename, content_type=file.media_type)
@@ -96,6 +100,8 @@ def _result_of(status: int, body: bytes) -> Any:
     if answer.get("ok"):
         return answer["result"]
     problem = f"Telegram has answered {status}: {answer.get('description', 'no description')}"
+    if status == 400 and "message thread not found" in problem.lower():
+        raise TopicNotFound(problem)
     if status == 400:
         raise BadRequest(problem)
     if status == 409:

@@ -9,14 +9,18 @@ from dataclasses import replace
 from typing import Any
 
 from coordinator.apps.threads.calls import File
+from coordinator.apps.threads.model import channel_details_key
 from coordinator.common.model.errors import Forbidden
 from coordinator.common.model.options import DAY_S
 from worker_agent.channels.base import WebhookChannel
 from worker_agent.channels.formatting.parsing import link_note
 from worker_agent.channels.formatting.styled import Span, Styled, split, utf16_length
 from worker_agent.channels.model import Incoming, Media, Outgoing
-from worker_agent.channels.telegram.updates import UPDATE_TYPES, parse_update
+from worker_agent.channels.telegram.updates import TOPIC, UPDATE_TYPES, parse_update
+from worker_agent.common.protocol.requests import ReadState
 from worker_agent.sdk.app import App
+from worker_agent.sdk.context import current_context
+from worker_agent.sdk.internals import Internals
 from worker_agent.webhooks import Outcome, Reply, WebhookRequest
 
 _ENTITY_TYPES = {"code_block": "pre", "quote": "blockquote", "link": "text_link"}
@@ -101,10 +105,18 @@ class Telegram(WebhookChannel):
 
     async def send(self, message: Outgoing) -> str | None:
         """See `Channel.send`."""
+        from worker_agent.channels.telegram.api import TopicNotFound
+
+        try:
+            return await self._send(message)
+        except TopicNotFound:
+            return await self._send(replace(message, details={}))
+
+    async def _send(self, message: Outgoing) -> str | None:
         from worker_agent.channels.telegram.api import BadRequest
 
         if message.file:
-            await self._send_file(message.address, message.file)
+            await self._send_file(_chat(message.address, message.details), message.file)
             return None
         try:
             return await self._send_text(message)
@@ -126,30 +138,34 @@ class Telegram(WebhookChannel):
     async def _send_text(self, message: Outgoing) -> str:
         options: dict[str, Any] = {}
         if message.spans:
-            options["entities"] = [_entity(message.text, each) for each in message.spans]
+            options["entities"] = [_entity(message.text, each) for each in _without_code_in_links(message.spans)]
         if message.answers:
             row = [{"text": label, "callback_data": text} for label, text in message.answers.items()]
             options["reply_markup"] = {"inline_keyboard": [row]}
         # For a preview, Telegram would fetch a link that a model may have been tricked into filling with secrets.
         options["link_preview_options"] = {"is_disabled": True}
-        sent = await self._bot.call("sendMessage", chat_id=message.address, text=message.text, **options)
+        chat = _chat(message.address, message.details)
+        sent = await self._bot.call("sendMessage", **chat, text=message.text, **options)
         return str(sent["message_id"])
 
-    async def _send_file(self, address: str, file: File) -> None:
+    async def _send_file(self, chat: dict[str, str], file: File) -> None:
         from worker_agent.channels.telegram.api import BadRequest
 
         kind = _UPLOAD_KINDS.get(file.media_type, "document")
         try:
-            await self._bot.upload(kind, address, file)
+            await self._bot.upload(kind, chat, file)
         except BadRequest:
             if kind == "document":
                 raise
             # A photo has limits on its size and shape, and a user can forbid voice messages.
-            await self._bot.upload("document", address, file)
+            await self._bot.upload("document", chat, file)
 
     async def show_typing(self, address: str) -> None:
         """See `Channel.show_typing`."""
-        await self._bot.call("sendChatAction", chat_id=address, action="typing")
+        read = ReadState(channel_details_key(self.name), is_fresh=True)  # The user can change topics during a turn.
+        stored = await Internals(current_context()).runtime.call(read)
+        details = json.loads(stored) if stored else {}
+        await self._bot.call("sendChatAction", **_chat(address, details), action="typing")
 
     async def download(self, media: Media) -> bytes:
         """See `Channel.download`."""
@@ -172,6 +188,24 @@ class Telegram(WebhookChannel):
                 secret_token=self._secret,
                 allowed_updates=UPDATE_TYPES,
             )
+
+
+def _chat(address: str, details: dict[str, str]) -> dict[str, str]:
+    """Return the parameters that name a user's chat, and the topic of their latest message."""
+    chat = {"chat_id": address}
+    if TOPIC in details:
+        chat["message_thread_id"] = details[TOPIC]
+    return chat
+
+
+def _without_code_in_links(spans: list[Span]) -> list[Span]:
+    """Drop the style of code in a link's label. Where the two overlap, Telegram would drop the link."""
+    links = [each for each in spans if each.style == "link"]
+
+    def is_in_link(span: Span) -> bool:
+        return any(link.start <= span.start < link.end for link in links)
+
+    return [each for each in spans if each.style != "code" or not is_in_link(each)]
 
 
 def _entity(text: str, span: Span) -> dict[str, Any]:
