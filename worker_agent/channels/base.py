@@ -45,7 +45,10 @@ class Channel(ABC):
     answer_code_digits = 6
     """The length of each approval's one-time code, up to 40. Use 20 if the code must also prove who is answering."""
     markup: Markup = "markdown"
-    """How `send` gets a reply: as "markdown", as "plain" text, or as text with `Outgoing.spans` ("spans")."""
+    """How `send` gets a reply: as "markdown", as "plain" text, or as text with `Outgoing.spans` ("spans").
+
+    With "sms", it gets plain text in short parts, and without the typography that would raise their price.
+    """
     typing_renewal_s: float = 0
     """How often to call `show_typing` while a turn works; 0 for never."""
     joins_messages = True
@@ -174,10 +177,11 @@ class WebhookChannel(Channel, Verifier):
     def install(self, app: App, task: str) -> None:
         """See `Channel.install`."""
         super().install(app, task)
+        wait_s = min(ROUTE_WAIT_S, self.wait_s_max)
+        app.webhook(f"/channels/{self.name}", verify=self, reply=self.reply, wait_s=wait_s)(self._choose_task)
 
-        @app.webhook(f"/channels/{self.name}", verify=self, reply=self.reply, wait_s=min(ROUTE_WAIT_S, self.wait_s_max))
-        async def accept(request: WebhookRequest) -> Submit | None:
-            message = read_or_skip(self.name, lambda: self.parse(request))
-            if message is None:
-                return None
-            return Submit(channel_task(self.name, "route"), {"incoming": message}, user=directory_user(message.address))
+    async def _choose_task(self, request: WebhookRequest) -> Submit | None:
+        message = read_or_skip(self.name, lambda: self.parse(request))
+        if message is None:
+            return None
+        return Submit(channel_task(self.name, "route"), {"incoming": message}, user=directory_user(message.address))

@@ -1,4 +1,4 @@
-"""Pass a message that a channel cannot deliver on to another of the user's channels, in the task `deliver`.
+"""Pass a message that a channel cannot deliver on to another of the user's channels.
 
 This is for what the app says unasked, such as a reminder. A reply would make no sense in another conversation.
 """
@@ -17,12 +17,19 @@ PASSED_KEY = "channels/passed"
 Each entry has the forwarding task's id, and the channels that the message has been in.
 """
 PASSED_KEPT = 200
+CLAIMED_KEY = "channels/claimed"
+"""The state key of a log of the events that some task has begun to forward."""
+
+
+async def pass_on_once(ctx: Context, channel: str, event: ThreadEvent) -> None:
+    """Call `pass_on`, unless another task has. Each part of a message can be refused, or reported as undelivered."""
+    if _is_unasked(event) and await ctx.transaction("claim", _claim, ctx, f"{channel}/{event.id}"):
+        await pass_on(ctx, channel, event)
 
 
 async def pass_on(ctx: Context, channel: str, event: ThreadEvent) -> None:
     """Forward a proactive message, such as a reminder, to the first linked channel that has not had it."""
-    is_unasked = event.type in ("assistant", "notice") and event.turn_position == event.position
-    if not is_unasked:
+    if not _is_unasked(event):
         return
     # In a step, because a replay could not read what has been trimmed from the logs since.
     route = await ctx.step("find another channel", _extend_route, ctx, channel, task_id=event.turn, text=event.text)
@@ -32,6 +39,18 @@ async def pass_on(ctx: Context, channel: str, event: ThreadEvent) -> None:
     source = ctx.threads.get(channel)
     files = [File(await source.download(each), each.media_type, each.filename) for each in event.attachments]
     await ctx.threads.get(route[-1]).say(event.text, files, is_notice=event.is_notice, is_markdown=event.is_markdown)
+
+
+def _is_unasked(event: ThreadEvent) -> bool:
+    return event.type in ("assistant", "notice") and event.turn_position == event.position
+
+
+async def _claim(ctx: Context, name: str) -> bool:
+    if name in await ctx.state.tail(CLAIMED_KEY, PASSED_KEPT):
+        return False
+    await ctx.state.append(CLAIMED_KEY, name)
+    await ctx.state.trim(CLAIMED_KEY, keep=PASSED_KEPT)
+    return True
 
 
 async def _extend_route(ctx: Context, channel: str, *, task_id: str, text: str) -> list[str]:

@@ -14,7 +14,7 @@ from coordinator.apps.threads.calls import File
 from worker_agent.channels.formatting.styled import Span
 from worker_agent.common.answers import NEEDS_FORM
 
-Markup = Literal["markdown", "spans", "plain"]
+Markup = Literal["markdown", "spans", "plain", "sms"]
 
 LINK_CODE_PATTERN = "link-[0-9a-f]{20}"
 _LINK_CODE = re.compile(rf"\s*+({LINK_CODE_PATTERN})[ \t\r]*(?:\n|$)", re.IGNORECASE)
@@ -97,6 +97,8 @@ class Outgoing:
     """The formatting of `text`, if the channel's `markup` is "spans"."""
     is_markdown: bool = False
     """Whether `text` is Markdown. An approval or an error never is, and must be shown as it is."""
+    reference: str = ""
+    """Names the thread's event that this is a part of, if any, for a later report of its delivery."""
 
 
 @dataclass(frozen=True)
@@ -150,6 +152,17 @@ def answer_code(secret: str, approval_id: str, digits: int) -> str:
     """Return the number that ties an answer to one approval. Only who has received the question knows it."""
     number = int.from_bytes(hmac.digest(secret.encode(), approval_id.encode(), "sha256"))
     return f"{number % 10**digits:0{digits}d}"
+
+
+def reference_of(event: ThreadEvent) -> str:
+    """Return a string from which `parse_reference` gets a stored event's position and id."""
+    return f"{event.position}.{event.id}"
+
+
+def parse_reference(reference: str) -> tuple[int, str]:
+    """Return an event's position and id. The id is empty if the message was not stored in the thread."""
+    position, _, event_id = reference.partition(".")
+    return int(position), event_id
 
 
 def text_of(event: ThreadEvent) -> str:

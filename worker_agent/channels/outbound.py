@@ -11,7 +11,8 @@ from coordinator.common.model.errors import Refused
 from coordinator.fleet.tasks.notices import OVER_BUDGET, with_renewal
 from worker_agent.channels import model
 from worker_agent.channels.buttons import Buttons, Question
-from worker_agent.channels.fallback import pass_on
+from worker_agent.channels.fallback import pass_on, pass_on_once
+from worker_agent.channels.formatting import sms
 from worker_agent.channels.formatting.parsing import is_cheap_to_parse
 from worker_agent.channels.formatting.rendering import split_source, to_plain, to_spans
 from worker_agent.channels.formatting.styled import Span, Styled, split
@@ -21,6 +22,7 @@ from worker_agent.channels.payments import OverBudget, Overdrafts, paying
 from worker_agent.channels.provider import Provider, unknown_errors_as_outages
 from worker_agent.common.answers import fitting_words
 from worker_agent.errors import Outage, PermanentError
+from worker_agent.integrations.common.versions import began_since
 from worker_agent.sdk.context import Context, current_context
 from worker_agent.sdk.internals import Internals
 
@@ -39,6 +41,7 @@ class _Part:
     """With `approval_id`: those of "yes" and "no" that the approval takes."""
     spans: list[Span] = field(default_factory=list)
     is_markdown: bool = False
+    reference: str = ""
 
 
 @dataclass(frozen=True)
@@ -67,7 +70,9 @@ def _text_parts(event: ThreadEvent, markup: Markup, chars_max: int) -> list[_Par
     # So could a stranger whom a notice quotes.
     is_markdown = event.is_markdown if event.is_notice else event.type == "assistant"
     if not is_markdown or not is_cheap_to_parse(text):
-        return [_Part(each.text) for each in split(Styled(text), chars_max)]
+        # The parts of an SMS can arrive out of order, and the user must see all of what they agree to.
+        chars_preferred = sms.PART_CHARS if markup == "sms" and event.type != "approval" else 0
+        return [_Part(each.text) for each in split(Styled(text), chars_max, chars_preferred=chars_preferred)]
     match markup:
         case "markdown":
             return [_Part(each, is_markdown=True) for each in split_source(text, chars_max)]
@@ -75,12 +80,22 @@ def _text_parts(event: ThreadEvent, markup: Markup, chars_max: int) -> list[_Par
             return [_Part(each.text, spans=each.spans) for each in split(to_spans(text), chars_max)]
         case "plain":
             return [_Part(each.text) for each in split(to_plain(text), chars_max)]
+        case "sms":
+            simple = sms.simplify(to_plain(text))
+            return [_Part(each.text) for each in split(simple, chars_max, chars_preferred=sms.PART_CHARS)]
         case _:
             assert_never(markup)
 
 
-def _parts_of(event: ThreadEvent, provider: Provider) -> list[_Part]:
-    parts = _text_parts(event, provider.markup, provider.text_chars_max - model.ANSWER_CHARS_MAX)
+def _parts_of(ctx: Context, event: ThreadEvent, provider: Provider) -> list[_Part]:
+    if not began_since(ctx, cluster_version=3):  # Its journal has long parts without references.
+        return _divide(event, provider, "plain" if provider.markup == "sms" else provider.markup)
+    reference = model.reference_of(event)
+    return [replace(part, reference=reference) for part in _divide(event, provider, provider.markup)]
+
+
+def _divide(event: ThreadEvent, provider: Provider, markup: Markup) -> list[_Part]:
+    parts = _text_parts(event, markup, provider.text_chars_max - model.ANSWER_CHARS_MAX)
     words = fitting_words(event.expects)
     if event.type == "approval" and not event.takes_code and words:
         parts[-1] = replace(parts[-1], approval_id=event.id, answer_words=words)
@@ -127,13 +142,17 @@ class Deliverer:
         if event is None or event.type == "answer":  # An answer only closes its question.
             return
         details = await ctx.state.get(self._links.details_key, {})
-        if not await self._send_parts(ctx, event, details):
+        if await self._send_parts(ctx, event, details):
+            return
+        if began_since(ctx, cluster_version=3):
+            await pass_on_once(ctx, self._thread_id, event)
+        else:  # No report names its event, so nothing else passes that on.
             await pass_on(ctx, self._thread_id, event)
 
     async def _send_parts(self, ctx: Context, event: ThreadEvent, details: dict[str, str]) -> bool:
         """Send an event. Return False if the provider or the budget has refused any of it."""
         is_complete = True
-        for part in _parts_of(event, self._provider):
+        for part in _parts_of(ctx, event, self._provider):
             send = self._send_if_free if event.error_code == OVER_BUDGET else self._send
             sent = await ctx.step("send", send, part, details)
             if _is_unpaid(sent) and _is_reply(event) and await self._overdrafts.allows_reply(ctx, event.turn):
@@ -208,7 +227,12 @@ class Deliverer:
 
     async def _compose(self, ctx: Context, part: _Part, link: Link) -> Outgoing:
         message = Outgoing(
-            id=ctx.idempotency_key, address=link.address, text=part.text, spans=part.spans, is_markdown=part.is_markdown
+            id=ctx.idempotency_key,
+            address=link.address,
+            text=part.text,
+            spans=part.spans,
+            is_markdown=part.is_markdown,
+            reference=part.reference,
         )
         if part.attachment is not None:
             content = await ctx.threads.get(self._thread_id).download(part.attachment)

@@ -18,6 +18,7 @@ _GSM_BASIC = frozenset(
 )
 _GSM_EXTENDED = frozenset("^{}\\[~]|€\f")
 """The characters of the GSM extension table. Each counts as two characters in an SMS."""
+_GSM = _GSM_BASIC | _GSM_EXTENDED
 
 
 class DefaultPrices(NamedTuple):
@@ -75,9 +76,14 @@ class Tariff:
             raise PermanentError("the number has a premium rate, and such numbers are never called or texted")
 
 
+def is_gsm(text: str) -> bool:
+    """Return whether a text has only characters of the GSM alphabet, which fits 160 of them into a segment."""
+    return _GSM.issuperset(text)
+
+
 def count_segments(text: str) -> int:
     """Return how many SMS a text is billed as. One character outside the GSM alphabet changes the encoding of all."""
-    if set(text) <= _GSM_BASIC | _GSM_EXTENDED:
+    if is_gsm(text):
         length = len(text) + sum(map(text.count, _GSM_EXTENDED))
         return 1 if length <= 160 else math.ceil(length / 153)
     length = len(text.encode("utf-16-le", errors="replace")) // 2

@@ -484,3 +484,26 @@ def test_a_waiting_user_is_told_once_in_plain_words(world: World) -> None:
     for each in (user, other_user):
         world.client.state.put(each, "is_back", b"true")
     assert world.bot.next(chat).text == world.twilio.next(phone).text == "echo: outage"
+
+
+@pytest.mark.full
+def test_the_status_shows_an_unregistered_number(world: World) -> None:
+    """Twilio queues each text and then reports it. The dead letters have the remedy, and the reminder moves."""
+    user, chat = world.linked()
+    phone = world.linked_phone(user)
+    world.run("remind", user, thread="sms")
+
+    def texts() -> list[Any]:
+        return [each for each in world.twilio.queued if each.address == phone]
+
+    wait_until(lambda: len(texts()) == 3, "the confirmation and both parts are queued")
+    for text in texts():
+        callback = text.callback("undelivered", 30034)
+        assert post(world.url + callback.url, callback.body, callback.headers)[0] == 204
+    assert world.bot.next(chat).text == "Tea!"
+
+    def shown(*arguments: str) -> str:
+        return " ".join(run_clusterctl("--config", world.cluster.config_path, *arguments).stdout.split())
+
+    wait_until(lambda: "channels.sms.report raises UnregisteredNumber" in shown("status"), "the status names it", 90)
+    assert "A2P" in shown("queues", "dead")

@@ -9,6 +9,7 @@ from typing import Literal
 Style = Literal["bold", "italic", "strikethrough", "code", "code_block", "quote", "link"]
 SPANS_MAX = 100
 """The most formatting spans in one message. Telegram ignores any further ones, which would lose their links."""
+_URL = re.compile(r"https?://\S+")
 _NOT_SPACE = re.compile(r"\S")
 _NOT_LINE_BREAK = re.compile(r"[^\n]")
 
@@ -37,12 +38,17 @@ def utf16_length(text: str) -> int:
     return len(text.encode("utf-16-le", "replace")) // 2
 
 
-def split(whole: Styled, chars_max: int) -> list[Styled]:
-    """Divide a text into parts of at most `chars_max` UTF-16 units. A code block that fits into one stays whole."""
+def split(whole: Styled, chars_max: int, *, chars_preferred: int = 0) -> list[Styled]:
+    """Divide a text into parts of at most `chars_max` UTF-16 units. A code block that fits into one stays whole.
+
+    With `chars_preferred`, a part is longer than that only to keep a URL whole.
+    """
     parts = []
     start = _skip_space(whole, 0)
     while start < len(whole.text):
-        end = _end_of_part(whole, start, chars_max)
+        end = _end_of_part(whole, start, chars_preferred or chars_max)
+        if chars_preferred:
+            end = _end_outside_url(whole.text, start, end, chars_max)
         text = whole.text[start:end].rstrip()
         if text:
             parts.append(Styled(text, _spans_within(whole.spans, start, start + len(text))))
@@ -80,6 +86,18 @@ def _end_of_part(whole: Styled, start: int, chars_max: int) -> int:
         return block.end
     fits_alone = utf16_length(whole.text[block.start : block.end]) <= chars_max
     return block.start if fits_alone and block.start > start else end
+
+
+def _end_outside_url(text: str, start: int, end: int, chars_max: int) -> int:
+    """Move a part's end that is inside a URL behind that URL, or else in front of it."""
+    for url in _URL.finditer(text, start, start + chars_max + 1):
+        if not url.start() < end < url.end():
+            continue
+        if utf16_length(text[start : url.end()]) <= chars_max:
+            return url.end()
+        if url.start() > start:
+            return url.start()
+    return end
 
 
 def _last_break(text: str, start: int, limit: int) -> int:

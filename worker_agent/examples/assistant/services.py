@@ -34,11 +34,24 @@ if env.get("TWILIO_NUMBER"):
     token = env["TWILIO_AUTH_TOKEN"]
     api_url = env.get("TWILIO_API_URL", "https://api.twilio.com")
     countries = env.get("TWILIO_COUNTRIES", "").replace(",", " ").split() or None
+    shared_key = env.get("TWILIO_SHARED_KEY", "")
     phone = Phone(
-        account_sid=account, auth_token=token, number=number, url=public_url(), countries=countries, api_url=api_url
+        account_sid=account,
+        auth_token=token,
+        number=number,
+        url=public_url(),
+        countries=countries,
+        shared_key=shared_key,
+        api_url=api_url,
     )
     sms = Twilio(
-        account_sid=account, auth_token=token, number=number, url=public_url(), countries=countries, api_url=api_url
+        account_sid=account,
+        auth_token=token,
+        number=number,
+        url=public_url(),
+        countries=countries,
+        shared_key=shared_key,
+        api_url=api_url,
     )
     channels += [phone, sms]
 
