@@ -7,6 +7,7 @@ import hashlib
 import re
 from collections.abc import Sequence
 from functools import partial
+from itertools import zip_longest
 from typing import Any, TypeAlias
 
 from coordinator.api import records
@@ -15,13 +16,14 @@ from coordinator.apps.threads.model import ATTACHMENT_BYTES_MAX
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.blobs.transfer import download_value, load_value, upload
-from worker_agent.common.conversation.history import EMPTY, Turn, files_start, quote_notice
+from worker_agent.common.conversation.files import PDF_TYPE
+from worker_agent.common.conversation.history import EMPTY, TOOL_FILES, Turn, files_start, quote_notice
 from worker_agent.common.conversation.sizes import TEXT_FILE_CHARS_MAX, is_text_file
 from worker_agent.common.conversation.valid_calls import repair_calls
 from worker_agent.common.protocol.requests import Runtime
 from worker_agent.runtime.history import ThreadHistory
 from worker_agent.runtime.llm.conversion import Conversions, Outcome, decode_unicode
-from worker_agent.runtime.llm.documents import PDF_TYPE, WORD_TYPE, DocumentTexts
+from worker_agent.runtime.llm.documents import WORD_TYPE, DocumentTexts
 from worker_agent.runtime.llm.messages import shortened
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.entries.identity import digest
@@ -80,14 +82,24 @@ class ChatMessages:
         by_turn = []
         for turn in turns:
             messages = []
+            tool_files: list[Json] = []
             tokens_max = history.tokens_max(turn)
             text_tokens_max = turn.text_tokens_max(tokens_max) if turn.tokens > tokens_max else None
-            for event in turn.events:
+            for event, following in zip_longest(turn.events, turn.events[1:]):
                 message = text_message(event)
-                if event.attachments and not event.is_notice:
-                    has_content = event.position in with_content
+                has_content = event.position in with_content
+                if event.type == "tool":  # Its text names its files.
+                    if has_content:
+                        tool_files += await self._tool_files(event, pdf_as_text=pdf_as_text)
+                elif event.attachments and not event.is_notice:
                     message["content"] = await self._parts(event, has_content=has_content, pdf_as_text=pdf_as_text)
                 messages.append(message if text_tokens_max is None else shortened(message, text_tokens_max))
+
+                # Nothing may come between the results of one reply's calls.
+                if tool_files and (following is None or following.type != "tool"):
+                    files = {"role": "user", "content": [{"type": "text", "text": TOOL_FILES}, *tool_files]}
+                    messages.append(files if text_tokens_max is None else shortened(files, text_tokens_max))
+                    tool_files = []
             if turn.note:
                 messages.append({"role": "user", "content": turn.note})
             by_turn.append(messages)
@@ -210,6 +222,15 @@ class ChatMessages:
         extract = partial(self._resources.get(DocumentTexts).text_of, content, attachment.media_type.lower())
         return await self._replay.read("the text of a document", extract, attachment.reference) or ""
 
+    async def _tool_files(self, event: ThreadEvent, *, pdf_as_text: bool) -> list[Json]:
+        """Return the parts for the files of a tool's result, without the images that cannot be opened."""
+        parts = []
+        for attachment in event.attachments:
+            part = await self.content_part(attachment, pdf_as_text=pdf_as_text)
+            if part["type"] != "text" or attachment.media_type == PDF_TYPE:
+                parts.append(part)
+        return parts
+
     async def _parts(self, event: ThreadEvent, *, has_content: bool, pdf_as_text: bool) -> list[Json]:
         parts: list[Json] = [{"type": "text", "text": event.text}] if event.text.strip() else []
         for attachment in event.attachments:
@@ -259,7 +280,7 @@ def positions_with_content(history: ThreadHistory) -> set[int]:
     """Return the positions of the messages whose files a model gets: the latest that fit one request."""
     turns = history.turns[files_start(history.turns) :]
     # Providers take no file from the assistant.
-    messages = [each for turn in turns for each in turn.events if each.attachments and each.type == "user"]
+    messages = [each for turn in turns for each in turn.events if each.attachments and each.type in ("user", "tool")]
     positions = set()
     size_bytes = 0
     for message in reversed(messages):

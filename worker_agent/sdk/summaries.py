@@ -8,6 +8,8 @@ stays as it is, and a later turn asks again.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from copy import copy
+from dataclasses import replace
 from typing import Any
 
 from coordinator.api.v1.thread_pb2 import Thread, ThreadPage
@@ -87,7 +89,9 @@ async def summarize_thread(
     last_summary = reading.snapshot.last_summary
     covered: set[int] = set()
     for batch in _batches(oldest, usual_tokens):
-        history = ThreadHistory(turns=batch, limits=HistoryLimits(usual_tokens, window_tokens=0))
+        history = ThreadHistory(
+            turns=[*map(_without_tool_files, batch)], limits=HistoryLimits(usual_tokens, window_tokens=0)
+        )
         messages = await thread._messages.of_history(history, pdf_as_text=True)
         if write:
             summary = await write(ctx, summary, messages)
@@ -120,6 +124,16 @@ def _as_sent(turns: Sequence[Turn], sent: dict[str, Any] | None) -> list[Turn]:
         )
     history = SentHistory(**sent)
     return [history.as_sent(turn) for turn in turns if history.covers(turn)]
+
+
+def _without_tool_files(turn: Turn) -> Turn:
+    """Return a turn in which the tools' results have only the marks of their files."""
+    events = list(turn.events)
+    for index, event in enumerate(events):
+        if event.type == "tool" and event.attachments:
+            events[index] = copy(event)
+            del events[index].attachments[:]
+    return replace(turn, events=events)
 
 
 def _batches(turns: Sequence[Turn], tokens_max: int) -> Iterator[list[Turn]]:

@@ -21,6 +21,7 @@ from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.common.model.invisible import reveal, reveal_in_json
 from coordinator.common.model.logs import check_count
 from coordinator.features.blobs.transfer import upload
+from worker_agent.common.conversation.files import InlineFile, result_text, split_result
 from worker_agent.common.conversation.history import ARGUMENTS_LEFT_OUT, Turn
 from worker_agent.common.protocol.requests import (
     Invocation,
@@ -40,6 +41,7 @@ from worker_agent.runtime.metering.prompts import cut
 from worker_agent.runtime.metering.thread_ranges import ThreadParts
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.entries.identity import CallIdentity, digest
+from worker_agent.runtime.replay.event_files import EventWithFiles
 from worker_agent.runtime.replay.inbox import Inbox
 from worker_agent.runtime.replay.operations.recorded_waits import WaitEnd
 from worker_agent.runtime.unawaited import must_be_awaited
@@ -93,9 +95,11 @@ def _reveal_call(call: ToolCall) -> ToolCall:
 
 
 def result_entry(call_id: str, result: object, *, is_error: bool = False) -> JournalEntry:
-    """Return the event for a tool's result, which is text or a JSON value."""
-    text = result if isinstance(result, str) else json.dumps(result, ensure_ascii=False, default=str)
-    return thread_entry(type="tool", tool_call_id=call_id, text=cut(text, SHOWN_CHARS_MAX), is_error=is_error)
+    """Return the event for a tool's result, which is text or a JSON value. Its images and PDFs become attachments."""
+    text = cut(result_text(result), SHOWN_CHARS_MAX)
+    entry = thread_entry(type="tool", tool_call_id=call_id, text=text, is_error=is_error)
+    files = tuple(each for each in split_result(result) if isinstance(each, InlineFile))
+    return EventWithFiles(entry.kind, value=entry.value, files=files) if files else entry
 
 
 def long_history_entry(**arguments: Any) -> JournalEntry:

@@ -87,7 +87,9 @@ class TurnMerger[M]:
         kept = list(stored)
         while self._dialect.role(kept[-1]) == "assistant":
             kept.pop()
-        return kept, transcript[_reply_start(turn) :]
+        # Count from the end, because the files of tools have added messages before the reply.
+        ending_count = len(turn.events) - _reply_start(turn) + (1 if turn.note else 0)
+        return kept, transcript[len(transcript) - ending_count :]
 
     def _has_other_results(self, turn: Turn, stored: list[M], transcript: list[Json]) -> bool:
         """Return whether the stored messages have a tool's result that the transcript lacks.
@@ -133,10 +135,10 @@ class TurnMerger[M]:
 
     def _without_old_files(self, turn: Turn, stored: list[M]) -> list[M]:
         """Replace a turn's files with their names, unless all of them are among those that the model still gets."""
-        uploads = [event for event in turn.events if event.type == "user" and event.attachments]
+        uploads = [event for event in turn.events if event.type in ("user", "tool") and event.attachments]
         if all(event.position in self._positions_with_content for event in uploads):
             return stored
-        labels = [file_label(file) for event in uploads for file in event.attachments]
+        labels = [file_label(file) for event in uploads if event.type == "user" for file in event.attachments]
         return self._dialect.with_labels_only(stored, labels)
 
     def _shorten(self, turn: Turn, stored: list[M]) -> list[M]:

@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 from langchain_core.messages import AIMessage, AIMessageChunk, BaseMessage, HumanMessage, ToolMessage
 
 from coordinator.common.model.errors import InvalidRequest
+from worker_agent.common.conversation.files import PDF_TYPE, inline_file
 from worker_agent.common.conversation.valid_calls import valid_arguments, valid_tool_name
 from worker_agent.common.model_errors import ModelError
 from worker_agent.integrations.langgraph.conversation import DIALECT
@@ -31,7 +32,10 @@ class _Prompt:
     """The messages of one model call, which are corrected after each refusal."""
 
     def __init__(self, run: GraphRun, model: Any, messages: Sequence[BaseMessage]) -> None:
-        name = model._get_ls_params().get("ls_model_name", "")
+        details = model._get_ls_params()
+        name = details.get("ls_model_name", "")
+        if details.get("ls_provider") == "anthropic":
+            messages = [_with_titles(each) for each in messages]
         source = run.conversation_source
         if source and not any(TURN_KEY in each.response_metadata for each in messages):
             source = ConversationSource()  # A summary would not make this prompt shorter.
@@ -160,6 +164,21 @@ def _has_output(chunk: BaseMessage) -> bool:
     if isinstance(chunk, AIMessageChunk) and chunk.tool_call_chunks:
         return True
     return bool(chunk.content)
+
+
+def _with_titles(message: BaseMessage) -> BaseMessage:
+    """Give each PDF its name as a title, because LangChain sends Anthropic no `filename`."""
+
+    def titled(block: Any) -> Any:
+        file = inline_file(block)
+        if not file or not file.name or file.media_type != PDF_TYPE:
+            return block
+        has_title = any("title" in (fields or ()) for fields in (block, block.get("extras"), block.get("metadata")))
+        return block if has_title else block | {"title": file.name}
+
+    if isinstance(message.content, str):
+        return message
+    return message.model_copy(update={"content": [titled(each) for each in message.content]})
 
 
 def _with_valid_calls(messages: Sequence[BaseMessage]) -> list[BaseMessage]:

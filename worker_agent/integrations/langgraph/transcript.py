@@ -24,6 +24,7 @@ from langgraph.constants import END, TAG_NOSTREAM
 from langgraph.pregel import Pregel
 
 from coordinator.common.runtime.variables import setting
+from worker_agent.common.conversation.files import inline_file
 from worker_agent.integrations.common.approvals import DENIED
 from worker_agent.integrations.langgraph.inputs import as_messages
 from worker_agent.sdk.adapter import TOOL_FAILED, Adapter, Events, ToolCall, message_entry, result_entry
@@ -205,7 +206,7 @@ class GraphNode(AsyncCallbackHandler):
         if message.status == "error":
             is_denied = message.text.startswith((DENIED, _REJECTED))
             return [result_entry(call_id, DENIED if is_denied else TOOL_FAILED, is_error=True)]
-        return [result_entry(call_id, message.text)]
+        return [result_entry(call_id, _shown_result(message))]
 
     def retract(self) -> None:
         """Retract the node's text, including that of an earlier attempt."""
@@ -225,6 +226,14 @@ class GraphNode(AsyncCallbackHandler):
         """Record the block's output in a separate scope, so it can be retracted without what the node's code emits."""
         config: Any = {"configurable": {CONFIG_KEY_TASK_ID: self._task.id, CALL_KEY: "text"}}
         return setting(var_child_runnable_config, config)
+
+
+def _shown_result(message: ToolMessage) -> object:
+    """Return the texts and the files of a tool's result, without its other blocks."""
+    blocks = message.content if isinstance(message.content, list) else []
+    if not any(map(inline_file, blocks)):
+        return message.text
+    return [each for each in blocks if isinstance(each, str) or each.get("type") == "text" or inline_file(each)]
 
 
 def shown_call(call: Any) -> ToolCall:

@@ -29,6 +29,7 @@ from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Json
 from worker_agent.integrations.common.shell import make_shell
 from worker_agent.integrations.common.tool_workspace import tool_workspace
 from worker_agent.integrations.common.transcript import FAILED
+from worker_agent.integrations.openai_agents.mcp_files import restore_files
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
 from worker_agent.runtime.llm.outages import find_outage
 from worker_agent.runtime.replay.entries.identity import digest
@@ -277,10 +278,12 @@ async def _format_tool_error(*, function_tool: FunctionTool, context: Any, error
 
 
 async def _see_mcp_result(**call: Any) -> Any:
-    """Record that an MCP server has returned an error, which the SDK passes on like any result."""
+    """Record that an MCP server has returned an error, which the SDK passes on like any result. Keep its files."""
     current = current_call.get()
     if current and result_is_error(call["result"]):
         current.has_failed = True
+    if current:
+        restore_files(call["result"], call["tool_output"])
     return await _extract_custom_data(**call)
 
 

@@ -15,6 +15,7 @@ from worker_agent.integrations.pydantic_ai.fallbacks import tried_model
 from worker_agent.integrations.pydantic_ai.messages import DIALECT, dump
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.fitting import ConversationSource, Fitting
+from worker_agent.runtime.llm.library.pdf_names import send_pdf_names
 from worker_agent.sdk.context import current_context
 from worker_agent.sdk.internals import Internals
 
@@ -43,6 +44,7 @@ class Correcting(WrapperModel):
     async def _send[T](
         self, call: Callable[[list[parts.ModelMessage]], Awaitable[T]], messages: list[parts.ModelMessage]
     ) -> T:
+        send_pdf_names()
         ctx = current_context()
         configured_name = tried_model.get()
         if configured_name and self._source:

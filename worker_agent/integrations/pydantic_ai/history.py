@@ -21,7 +21,16 @@ from pydantic_ai.capabilities import AbstractCapability, WrapRunHandler
 
 from coordinator.common.runtime.variables import setting
 from worker_agent.integrations.common.history import Conversation, Format, MessageLog, TurnLog
-from worker_agent.integrations.pydantic_ai.messages import DIALECT, answer_calls, dump, stable_digest, tool_names
+from worker_agent.integrations.common.versions import began_since
+from worker_agent.integrations.pydantic_ai.messages import (
+    DIALECT,
+    DIALECT_WITHOUT_NAMES,
+    NAMES_VERSION_MIN,
+    answer_calls,
+    dump,
+    stable_digest,
+    tool_names,
+)
 from worker_agent.integrations.pydantic_ai.system_prompt import without_system_prompt
 from worker_agent.runtime.llm.fitting import ConversationSource
 from worker_agent.sdk.context import Context
@@ -52,7 +61,10 @@ class History(AbstractCapability[Any]):
     """
 
     def __init__(self, ctx: Context, key: str = "history") -> None:
-        self._log = MessageLog(ctx, key, Format("tool_call_id", "content", answer_calls, DIALECT))
+        form = Format("tool_call_id", "content", answer_calls, DIALECT)
+        self._log = MessageLog(ctx, key, form)
+        if not began_since(ctx, cluster_version=NAMES_VERSION_MIN):
+            self._log.form = form._replace(dialect=DIALECT_WITHOUT_NAMES)
         self._loaded: Conversation | None = None
         """What `load` has read, until a run begins."""
         self._output_tools: set[str] = set()

@@ -3,23 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from pydantic_ai import RunContext, ToolReturn
 from pydantic_ai import messages as parts
 from pydantic_core import to_jsonable_python
 
+from worker_agent.common.conversation.files import has_files, inline_file
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Json
 from worker_agent.integrations.common.transcript import FAILED
 from worker_agent.runtime.llm.dialect import Dialect, Role
 from worker_agent.runtime.replay.entries.identity import digest
 
+NAMES_VERSION_MIN = 3
+"""A task that began before this cluster version gives a PDF no name, because its journal has digests of messages."""
 _VOLATILE_FIELDS = frozenset({"timestamp", "run_id", "conversation_id", "instructions", "instruction_parts"})
 
 
-def attach_files(attachments: Sequence[Json], message: parts.ModelMessage) -> None:
-    """Add attachments to the user's prompt in a message."""
-    files = [_user_content(each) for each in attachments]
+def attach_files(attachments: Sequence[Json], message: parts.ModelMessage, *, keeps_names: bool) -> None:
+    """Add attachments to the user's prompt in a message. See `NAMES_VERSION_MIN`."""
+    files = [_user_content(each, keeps_name=keeps_names) for each in attachments]
     if not files:
         return
     for part in message.parts:
@@ -35,10 +40,23 @@ def stored_content(result: Any) -> Any:
     return request["parts"][0]["content"]
 
 
-def shown_result(result: Any) -> str:
-    """Return a tool's result as the transcript shows it, which is without its files."""
-    value = result.return_value if isinstance(result, ToolReturn) else result
-    return parts.ToolReturnPart("", value).model_response_str()
+def shown_result(result: Any) -> Any:
+    """Return a tool's result for `result_entry`: as JSON if it has files, and otherwise as the model reads it."""
+    if isinstance(result, str):
+        return result
+    returned = result if isinstance(result, ToolReturn) else ToolReturn(result)
+    content = with_files_of(stored_content(returned.return_value), stored_content(returned.content))
+    return content if has_files(content) else parts.ToolReturnPart("", returned.return_value).model_response_str()
+
+
+def with_files_of(value: Any, content: Any) -> Any:
+    """Return the `return_value` of a `ToolReturn` together with the files in its `content`. All are JSON."""
+    files = [each for each in content if inline_file(each)] if isinstance(content, list) else []
+    if not files:
+        return value
+    if isinstance(value, list) and has_files(value):
+        return [*value, *files]
+    return files if value is None else [value, *files]
 
 
 def tool_names(run: RunContext[Any], *kinds: str) -> set[str]:
@@ -50,18 +68,22 @@ def tool_names(run: RunContext[Any], *kinds: str) -> set[str]:
 def tool_results(messages: Sequence[parts.ModelMessage]) -> Json:
     """Return the results of tool calls for the transcript."""
     return {
-        part.tool_call_id: part.model_response_str() if part.outcome == "success" else FAILED
+        part.tool_call_id: shown_result(part.content) if part.outcome == "success" else FAILED
         for message in messages
         for part in message.parts
         if isinstance(part, parts.ToolReturnPart)
     }
 
 
-def _user_content(part: Json) -> parts.UserContent:
+def _user_content(part: Json, *, keeps_name: bool) -> parts.UserContent:
     if part["type"] == "text":
         return str(part["text"])
     if part["type"] == "file":
-        return parts.BinaryContent.from_data_uri(part["file"]["file_data"])
+        file = parts.BinaryContent.from_data_uri(part["file"]["file_data"])
+        name = part["file"].get("filename")
+        if not keeps_name or not name:
+            return file
+        return parts.BinaryContent(file.data, media_type=file.media_type, identifier=name)
     url = part["image_url"]["url"]
     return parts.BinaryContent.from_data_uri(url) if url.startswith("data:") else parts.ImageUrl(url)
 
@@ -84,7 +106,7 @@ def _without_reasoning(response: Json) -> Json | None:
     return response | {"parts": kept} if kept else None
 
 
-def _from_chat(messages: Sequence[Json]) -> list[Json]:
+def _from_chat(messages: Sequence[Json], *, keeps_names: bool = True) -> list[Json]:
     converted: list[Json] = []
     tool_names: dict[str, str] = {}
     for message in messages:
@@ -102,7 +124,8 @@ def _from_chat(messages: Sequence[Json]) -> list[Json]:
         elif isinstance(content, str):
             converted.append({"kind": "request", "parts": [{"part_kind": "user-prompt", "content": content}]})
         else:
-            converted += dump([parts.ModelRequest([parts.UserPromptPart([*map(_user_content, content)])])])
+            items = [_user_content(each, keeps_name=keeps_names) for each in content]
+            converted += dump([parts.ModelRequest([parts.UserPromptPart(items)])])
     return converted
 
 
@@ -124,11 +147,21 @@ def answer_calls(messages: list[Json], results: Json) -> list[Json]:
             calls.pop(part.get("tool_call_id"), None)
     # Reuse the last message's time, so that the prompt is stable and providers can cache it.
     fields = {"part_kind": "tool-return", "timestamp": messages[-1]["timestamp"]} if calls else {}
-    answers = [
-        fields | {"tool_name": call["tool_name"], "tool_call_id": key, "content": results.get(key, OUTCOME_UNKNOWN)}
-        for key, call in calls.items()
-    ]
+    answers = []
+    for key, call in calls.items():
+        content = _with_binary_files(results.get(key, OUTCOME_UNKNOWN))
+        answers.append(fields | {"tool_name": call["tool_name"], "tool_call_id": key, "content": content})
     return [{"kind": "request", "parts": answers}] if answers else []
+
+
+def _with_binary_files(content: Any) -> Any:
+    """Replace the data URLs in a result that was stored apart from its message. Pydantic AI would load them as text."""
+    if isinstance(content, list):
+        return [_with_binary_files(each) for each in content]
+    file = inline_file(content)
+    if not file or "url" not in content or "kind" not in content:
+        return content
+    return {"kind": "binary", "data": file.data, "media_type": file.media_type, "identifier": file.name or None}
 
 
 def _role(message: Json) -> Role:
@@ -162,6 +195,8 @@ DIALECT = Dialect[Json](
     has_reasoning=_has_reasoning,
     without_reasoning=_without_reasoning,
 )
+DIALECT_WITHOUT_NAMES = replace(DIALECT, from_chat=partial(_from_chat, keeps_names=False))
+"""See `NAMES_VERSION_MIN`."""
 
 
 def stable_digest(value: object) -> str:

@@ -13,6 +13,7 @@ from itertools import pairwise
 from typing import Any, Literal, TypeAlias
 
 from worker_agent.common.conversation.budget import MESSAGE_TOKENS, fair_share, first_kept, shorten
+from worker_agent.common.conversation.files import PDF_TYPE, inline_file
 from worker_agent.common.conversation.history import LEFT_OUT, SUMMARY_OPENING
 from worker_agent.runtime.llm.messages import estimate_tokens, shortened
 from worker_agent.runtime.metering.message_text import is_file
@@ -23,7 +24,6 @@ Role = Literal["system", "user", "assistant", "tool"]
 FILE_LEFT_OUT = "[A file is left out here.]"
 NO_MESSAGE = "(no message)"
 """The text of a placeholder message, inserted for models that require user and assistant messages to alternate."""
-_PDF_URL = "data:application/pdf;base64,"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,12 +75,10 @@ class Dialect[M]:
     def without_files(self, messages: Sequence[M], is_left_out: Callable[[Any], bool] = lambda _: True) -> list[M]:
         """Return messages in which a note replaces each file that `is_left_out` selects, by default every file."""
 
-        def edit(content: Any) -> Any:
-            if not isinstance(content, list):
-                return content
-            return [self.text_part(FILE_LEFT_OUT) if is_file(part) and is_left_out(part) else part for part in content]
+        def edit(part: Any) -> Any:
+            return self.text_part(FILE_LEFT_OUT) if is_file(part) and is_left_out(part) else part
 
-        return self._edited(messages, edit)
+        return self._edited(messages, lambda content: _edit_parts(content, edit))
 
     def with_labels_only(self, messages: Sequence[M], labels: Sequence[str]) -> list[M]:
         """Return a turn's messages in which the user's attachments are only named, and all other files left out.
@@ -104,8 +102,8 @@ class Dialect[M]:
     def files(self, messages: Sequence[M]) -> list[Any]:
         """Return the parts of the user's and the tools' messages that are files."""
         given = [each for each in messages if self.role(each) in ("user", "tool")]
-        lists = [each for message in given for each in self.contents(message) if isinstance(each, list)]
-        return [part for parts in lists for part in parts if is_file(part)]
+        contents = [each for message in given for each in self.contents(message)]
+        return [part for content in contents for part in _parts_of(content) if is_file(part)]
 
     def pdfs(self, messages: Sequence[M]) -> set[str]:
         """Return the PDFs among `files`, in base64."""
@@ -114,16 +112,13 @@ class Dialect[M]:
     def with_pdf_texts(self, messages: Sequence[M], texts: Mapping[str, str]) -> list[M]:
         """Return messages in which PDFs are replaced with their texts. The keys of `texts` come from `pdfs`."""
 
-        def converted(part: Json) -> Any:
-            name = part.get("file", part).get("filename") or "without a name"
-            return self.text_part(f"[Attached file {name} (application/pdf)]\n{texts[_pdf_data(part)]}")
+        def edit(part: Any) -> Any:
+            file = inline_file(part)
+            if not file or file.data not in texts:
+                return part
+            return self.text_part(f"[Attached file {file.name or 'without a name'} ({PDF_TYPE})]\n{texts[file.data]}")
 
-        def edit(content: Any) -> Any:
-            if not isinstance(content, list):
-                return content
-            return [converted(part) if _pdf_data(part) in texts else part for part in content]
-
-        return self._edited(messages, edit)
+        return self._edited(messages, lambda content: _edit_parts(content, edit))
 
     def is_blank_reply(self, message: M) -> bool:
         """Return whether a message is the assistant's, and has neither a text, a file nor a tool call."""
@@ -223,6 +218,19 @@ CHAT = Dialect[Json](
 """The format of Chat Completions, which `ctx.llm` takes."""
 
 
+def _parts_of(content: Any) -> list[Any]:
+    """Return the items of a list. A tool's result may also be a single file."""
+    if isinstance(content, list):
+        return content
+    return [content] if inline_file(content) else []
+
+
+def _edit_parts(content: Any, edit: Callable[[Any], Any]) -> Any:
+    parts = _parts_of(content)
+    edited = [edit(part) for part in parts]
+    return content if edited == parts else edited
+
+
 def _content_sizes(content: Any) -> list[int]:
     """Return the estimated tokens of each text and file."""
     if not content:
@@ -260,13 +268,5 @@ def _as_text(content: Any) -> str:
 
 def _pdf_data(part: Any) -> str:
     """Return the base64 of a part that is a PDF, or else ""."""
-    match part:
-        case {"kind": "binary", "media_type": "application/pdf", "data": str(data)}:  # Pydantic AI
-            return data
-        case {"type": "file", "mime_type": "application/pdf", "base64": str(data)}:  # LangChain
-            return data
-        case {"type": "input_file", "file_data": str(url)} if url.startswith(_PDF_URL):  # The OpenAI Agents SDK
-            return url.removeprefix(_PDF_URL)
-        case {"type": "file", "file": {"file_data": str(url)}} if url.startswith(_PDF_URL):  # Chat Completions
-            return url.removeprefix(_PDF_URL)
-    return ""
+    file = inline_file(part)
+    return file.data if file and file.media_type == PDF_TYPE else ""

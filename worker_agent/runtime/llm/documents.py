@@ -11,11 +11,11 @@ from importlib.util import find_spec
 from cachetools import TTLCache
 
 from coordinator.common.model.extras import install_advice
+from worker_agent.common.conversation.files import PDF_TYPE
 from worker_agent.common.conversation.sizes import TEXT_FILE_CHARS_MAX
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.parsing.process import Output, in_turn, run_program
 
-PDF_TYPE = "application/pdf"
 WORD_TYPE = "application/vnd.openxmlformats-officedocument.wordprocessingml.document"
 CACHED_CHARS_MAX = 8 << 20
 CACHED_S = 3600

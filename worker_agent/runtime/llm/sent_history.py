@@ -17,7 +17,8 @@ from typing import Any
 
 from coordinator.api.v1.thread_pb2 import ThreadEvent
 from worker_agent.common.conversation.budget import left_out_sizes, without_middle
-from worker_agent.common.conversation.history import LEFT_OUT, Turn, is_unasked, quote_notice
+from worker_agent.common.conversation.files import texts_between_marks
+from worker_agent.common.conversation.history import LEFT_OUT, TOOL_FILES, Turn, is_unasked, quote_notice
 from worker_agent.common.conversation.tool_results import with_text
 from worker_agent.runtime.metering.message_text import content_parts, part_text
 
@@ -64,7 +65,7 @@ class Prompt:
 
     def __init__(self, messages: Sequence[Mapping[str, Any]]) -> None:
         texts = [part_text(part) for message in messages for part in content_parts(message)]
-        self.user_messages = sum(message.get("role") == "user" for message in messages)
+        self.user_messages = sum(message.get("role") == "user" for message in messages) - texts.count(TOOL_FILES)
         self._texts = set(texts)
         whole = "\n".join(texts)
         self._dense = _without_spaces(whole)
@@ -98,7 +99,7 @@ def compare(prompt: Prompt, turns: Sequence[Turn], *, file_texts: Mapping[str, s
             position = _position(event, turn)
             if not position or event.is_error:  # Its text is our own.
                 continue
-            texts = [_text(event), *(file_texts.get(each.reference, "") for each in event.attachments)]
+            texts = [*_texts(event), *(file_texts.get(each.reference, "") for each in event.attachments)]
             is_reply = event.type == "assistant" and not is_unasked(event)
             is_sent = all(map(prompt.has, texts))
             if is_sent:
@@ -135,8 +136,10 @@ def _position(event: ThreadEvent, turn: Turn) -> int:
     return event.position or (turn.position if event.type == "user" else 0)
 
 
-def _text(event: ThreadEvent) -> str:
-    return quote_notice(event.text) if event.is_notice else event.text
+def _texts(event: ThreadEvent) -> Sequence[str]:
+    if event.type == "tool":  # A framework sends the files themselves.
+        return texts_between_marks(event.text)
+    return [quote_notice(event.text) if event.is_notice else event.text]
 
 
 def _withhold(event: ThreadEvent) -> ThreadEvent:

@@ -6,6 +6,8 @@ import json
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from worker_agent.common.conversation.files import inline_file
+
 _FILE_TYPES = ("image", "image_url", "input_image", "file", "input_file", "audio", "input_audio", "video")
 
 
@@ -23,7 +25,7 @@ def is_file(part: object) -> bool:
         return False
     kind = part.get("type")
     is_anthropic_document = kind == "document" and "source" in part
-    return kind in _FILE_TYPES or is_anthropic_document or part.get("kind") == "binary"
+    return kind in _FILE_TYPES or is_anthropic_document or part.get("kind") == "binary" or bool(inline_file(part))
 
 
 def message_text(message: Mapping[str, Any]) -> str:

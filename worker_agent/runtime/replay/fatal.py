@@ -6,16 +6,17 @@ often catch every exception, so the first error is kept, and `Scopes.check` rais
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import NoReturn
 
 from coordinator.features.blobs.reference import ROW_INLINE_BYTES_MAX, parse_reference
 from coordinator.features.blobs.transfer import is_large, load_value, store_value
-from worker_agent.common.protocol.requests import Request, Runtime
+from worker_agent.common.protocol.requests import JournalEntry, Request, Runtime
 from worker_agent.errors import NonDeterministic, Suspended
 from worker_agent.runtime.locations import locate_call
 from worker_agent.runtime.replay.branches import Branches
 from worker_agent.runtime.replay.entries.records import CallRecord
+from worker_agent.runtime.replay.event_files import EventWithFiles, with_attachments
 from worker_agent.runtime.values.blobs import TaskBlobs
 
 
@@ -52,8 +53,9 @@ class RequiredRequests:
     Such a failure is not in the journal, so a replay could not repeat the handler's reaction to it.
     """
 
-    def __init__(self, runtime: Runtime, fatal: Fatal) -> None:
+    def __init__(self, runtime: Runtime, fatal: Fatal, *, cluster_version: int) -> None:
         self._runtime = runtime
+        self._cluster_version = cluster_version
         self._fatal = fatal
 
     async def call[R](self, request: Request[R]) -> R:
@@ -76,7 +78,19 @@ class RequiredRequests:
             return text
         return await self._transfer(store_value(TaskBlobs(self._runtime), text))
 
-    async def _transfer(self, transfer: Awaitable[str]) -> str:
+    async def store_files(self, events: Sequence[JournalEntry]) -> list[JournalEntry]:
+        """Return thread events in the form for a write, with their files uploaded."""
+        stored = []
+        for event in events:
+            if isinstance(event, EventWithFiles):
+                blobs = TaskBlobs(self._runtime, is_temporary=True)  # The thread keeps them afterwards.
+                uploading = with_attachments(event, blobs, cluster_version=self._cluster_version)
+                stored.append(await self._transfer(uploading))
+            else:
+                stored.append(event)
+        return stored
+
+    async def _transfer[T](self, transfer: Awaitable[T]) -> T:
         try:
             return await transfer
         except Exception as error:

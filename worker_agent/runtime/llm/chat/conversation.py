@@ -33,11 +33,13 @@ from pydantic_core import to_jsonable_python
 
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.providers import OPENAI
+from worker_agent.common.conversation.files import PDF_TYPE, InlineFile, split_result
 from worker_agent.common.conversation.history import EMPTY
 from worker_agent.common.conversation.tool_results import OUTCOME_UNKNOWN
 from worker_agent.common.conversation.valid_calls import portable_call_id, valid_tool_name
 from worker_agent.runtime.llm.accounts import ModelName
 from worker_agent.runtime.llm.chat.private_parts import PrivateParts
+from worker_agent.runtime.llm.conversion import IMAGE_TYPES
 from worker_agent.runtime.llm.library.reported import call_as_dict
 from worker_agent.runtime.llm.messages import Message, Reply, is_json_result
 
@@ -230,10 +232,20 @@ def _content(message: Message, name: ModelName) -> list[UserContent]:
     elif isinstance(content, str):
         items = [content]
     elif is_json_result(message):
-        items = [json.dumps(content, ensure_ascii=False)]
+        items = [*map(_result_item, split_result(content))] or [json.dumps(content, ensure_ascii=False)]
     else:
         items = [_item(part, name) for part in content]
     return [each for each in items if not isinstance(each, str) or each.strip()]
+
+
+def _result_item(piece: str | InlineFile) -> UserContent:
+    """Convert a piece of a tool's result whose files are not in the format of Chat Completions, such as MCP's."""
+    if isinstance(piece, str):
+        return piece
+    content = piece.content() if piece.media_type in (*IMAGE_TYPES, PDF_TYPE) else b""
+    if not content:
+        return piece.mark
+    return BinaryContent(content, media_type=piece.media_type, identifier=piece.name or None)
 
 
 def _item(part: Mapping[str, Any], name: ModelName) -> UserContent:

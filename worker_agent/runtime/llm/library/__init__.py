@@ -10,5 +10,6 @@ Each maker's client takes a second or more to import, so each has a module that 
 | `reported` | Charges the usage that the library reports, where the meter cannot read the HTTP request |
 | `handover` | Lets such a stream outlive its caller |
 | `failures` | What the library's exceptions mean for a task |
+| `pdf_names` | Sends the name of a PDF, which the library drops |
 | `shortcuts` | Spares the libraries work that they would repeat for every request |
 """

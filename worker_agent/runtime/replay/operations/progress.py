@@ -62,7 +62,7 @@ class Progress:
             value=await self._requests.store(text),
             started_ms=work_started_ms or now_ms(),
             logs=logs,
-            events=events,
+            events=await self._requests.store_files(events),
             is_progress=is_progress,
         )
         await self._matcher.end(record, write=self._writer.flush)

@@ -158,12 +158,12 @@ class Steps:
                 text, value = result_type.store(returned, f"the result of step {call.name!r}", VALUE_BYTES_MAX)
                 text = without_paths(text)
                 call.value = await self._requests.store(text)
+                if events:
+                    call.events = await self._requests.store_files(events(value))
                 if kept:
                     kept.add_result(path, text)
                 if appends:
                     call.logs = appends(value)
-                if events:
-                    call.events = events(value)
                 if checkpoint:
                     call.checkpoint = checkpoint()
                 if call.request:

@@ -230,7 +230,7 @@ class OwnerLink:
         self, request: Append, result: Callable[[], object] | None = None, resident_usage: TurnUsage | None = None
     ) -> asyncio.Future[Any] | None:
         """Append entries atomically. Return a future as `until_stored` does, or None if the write is lazy."""
-        write = write_of_append(request, self.assignment.attempt)
+        write = write_of_append(request, self.assignment.attempt, thread=self.assignment.thread)
         if resident_usage:
             write.resident_usage.CopyFrom(resident_usage)
         for key in request.logs:  # The handler must see what it has appended.
@@ -245,7 +245,7 @@ class OwnerLink:
         self, changes: Changes, entries: Iterable[JournalEntry] = (), *, is_early: bool = False
     ) -> AttemptWrite:
         """Return the write that commits a handler's changes. A key that it read must still have that version."""
-        write = write_of_entries(entries, self.assignment.attempt)
+        write = write_of_entries(entries, self.assignment.attempt, thread=self.assignment.thread)
         target = write.appends if is_early else write.changes
         add_changes(target, changes, read=self._reads.values | self._forgotten_values)
         return write

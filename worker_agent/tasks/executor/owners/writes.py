@@ -21,31 +21,31 @@ from worker_agent.common.protocol.requests import Append, Changes, JournalEntry,
 from worker_agent.tasks.executor.owners.user_state import Reads, add_logs
 
 
-def write_of_entries(entries: Iterable[JournalEntry], attempt: int) -> AttemptWrite:
-    """Return a write that stores journal entries, each in the place for its kind."""
+def write_of_entries(entries: Iterable[JournalEntry], attempt: int, *, thread: str = "") -> AttemptWrite:
+    """Return a write that stores journal entries, each in the place for its kind. `thread` is the task's own."""
     write = AttemptWrite()
     for entry in entries:
         if entry.kind in ("output", "retraction"):
             write.outputs.add(kind=entry.kind, key=entry.key, value=entry.value)
         elif entry.kind == "event":
-            _add_thread_change(write, thread=entry.key, fields=json.loads(entry.value))
+            _add_thread_change(write, thread=entry.key, fields=json.loads(entry.value), own_thread=thread)
         else:
             step = task_pb2.JournalEntry(attempt=attempt, **asdict(entry))
             write.steps.append(step.SerializeToString())
     return write
 
 
-def _add_thread_change(write: AttemptWrite, thread: str, fields: dict[str, object]) -> None:
+def _add_thread_change(write: AttemptWrite, *, thread: str, fields: dict[str, object], own_thread: str) -> None:
     change = write.thread_changes.add(thread=thread, event=fields, deletes=not fields)
     for attachment in change.event.attachments:
         blob = parse_reference(attachment.reference)
         if blob:  # A row that refers to the blob keeps it for as long as the thread exists.
-            write.appends.mutations.append(_mutation(attachment_key(thread, blob), str(blob)))
+            write.appends.mutations.append(_mutation(attachment_key(thread or own_thread, blob), str(blob)))
 
 
-def write_of_append(request: Append, attempt: int) -> AttemptWrite:
+def write_of_append(request: Append, attempt: int, *, thread: str) -> AttemptWrite:
     """Return the write for an `Append`. Its changes to the user's state apply at once, without a commit."""
-    write = write_of_entries(request.entries, attempt)
+    write = write_of_entries(request.entries, attempt, thread=thread)
     write.is_progress = request.is_progress
     mutations = write.appends.mutations
     for key, texts in request.logs.items():

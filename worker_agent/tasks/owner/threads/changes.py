@@ -40,7 +40,7 @@ _OPEN_CALLS_MAX = 100
 _CALL_ID_CHARS_MAX = 256
 _TURN_FIELDS = {
     "assistant": ("text", "tool_calls", "attachments", "is_question", "is_reset"),
-    "tool": ("text", "tool_call_id", "is_error"),
+    "tool": ("text", "tool_call_id", "is_error", "attachments"),
     "approval": (
         "text",
         "signal",

@@ -1,0 +1,237 @@
+"""The files that a tool returns stay files, with `ctx.llm` and in every framework."""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import agents
+import pydantic_ai
+import pytest
+from agents.mcp import MCPServer
+from langchain.agents import create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain_anthropic import ChatAnthropic
+from langchain_core.tools import tool
+from mcp import types as mcp_types
+
+from coordinator.client import File
+from coordinator.common.config.sdk import LlmSettings
+from coordinator.common.console.formatting import size
+from tests.integration.worker_agent.sdk.integrations.test_long_threads import TURNS, Chat, answer, pay, turn_of
+from tests.support.apps.frameworks.threads import FRAMEWORKS, chat_model
+from tests.support.images import PNG
+from tests.support.pdf import pdf_with_text
+from worker_agent import Context, PermanentError
+from worker_agent.examples.models import ANTHROPIC_MODEL
+from worker_agent.integrations.langgraph import durable
+from worker_agent.integrations.openai_agents import StateSession, run
+from worker_agent.integrations.pydantic_ai import Durability
+from worker_agent.sdk import adapter
+from worker_agent.testing import ModelRequest, StandInModel, ToolCall
+
+PDF = pdf_with_text("Total: 5")
+PNG_DATA = base64.b64encode(PNG).decode()
+PDF_DATA = base64.b64encode(PDF).decode()
+PNG_URL = f"data:image/png;base64,{PNG_DATA}"
+PDF_URL = f"data:application/pdf;base64,{PDF_DATA}"
+IMAGE_MARK = f"[File without a name (image/png, {size(len(PNG))})]"
+PDF_MARK = f"[File bill.pdf (application/pdf, {size(len(PDF))})]"
+SHOWN = f"Scanned.\n{IMAGE_MARK}\n{PDF_MARK}"
+TOOLS = [{"type": "function", "function": {"name": name}} for name in ("scan", "pay")]
+
+IMAGE = pydantic_ai.BinaryContent(PNG, media_type="image/png")
+BILL = pydantic_ai.BinaryContent(PDF, media_type="application/pdf", identifier="bill.pdf")
+TEXT_BLOCK = {"type": "text", "text": "Scanned."}
+CHAT_PDF = {"type": "file", "file": {"filename": "bill.pdf", "file_data": PDF_URL}}
+MCP_RESULT = mcp_types.CallToolResult.model_validate(
+    {
+        "content": [
+            TEXT_BLOCK,
+            {"type": "image", "data": PNG_DATA, "mimeType": "image/png"},
+            {
+                "type": "resource",
+                "resource": {"uri": "file:///bills/bill.pdf", "mimeType": "application/pdf", "blob": PDF_DATA},
+            },
+        ]
+    }
+)
+
+Turn = Callable[[Context, str], Any]
+
+
+def scanner(result: Any) -> Callable[[], Any]:
+    async def scan() -> Any:
+        """Scan the bill."""
+        return result
+
+    return scan
+
+
+def pydantic_turn(result: Any, **options: Any) -> Turn:
+    tools = [pydantic_ai.Tool(scanner(result), **options), pydantic_ai.Tool(pay, requires_approval=True)]
+    return turn_of(pydantic_ai.Agent("openai:gpt-4o", name="a", tools=tools, capabilities=[Durability()]))
+
+
+class Scanner(MCPServer):
+    name = "scanner"
+
+    async def connect(self) -> None: ...
+
+    async def cleanup(self) -> None: ...
+
+    async def list_prompts(self) -> Any: ...
+
+    async def get_prompt(self, *_: Any, **__: Any) -> Any: ...
+
+    async def list_tools(self, *_: Any, **__: Any) -> list[mcp_types.Tool]:
+        return [mcp_types.Tool.model_validate({"name": "scan", "inputSchema": {"type": "object"}})]
+
+    async def call_tool(self, *_: Any, **__: Any) -> mcp_types.CallToolResult:
+        return MCP_RESULT
+
+
+def openai_turn(result: Any) -> Turn:
+    agent = agents.Agent[None](name="a", model="gpt-4o", tools=[agents.function_tool(pay, needs_approval=True)])
+    if result is MCP_RESULT:
+        agent.mcp_servers = [Scanner()]
+    else:
+        agent.tools.append(agents.function_tool(scanner(result)))
+    return lambda ctx, message: run(ctx, agent, message, session=StateSession(ctx))
+
+
+def graph_turn(result: Any, make_model: Callable[[], Any] = chat_model) -> Turn:
+    middleware: Any = [HumanInTheLoopMiddleware({"pay": True})]
+    graph = durable(create_agent(make_model(), [tool(scanner(result)), tool(pay)], middleware=middleware))
+    return lambda _, message: graph.ainvoke({"messages": [("user", message)]})
+
+
+def own_turn(result: Any) -> Turn:
+    async def turn(ctx: Context, _message: str) -> None:
+        messages = await ctx.history()
+        while (reply := await ctx.llm.chat(messages, tools=TOOLS, stream=True, model="openai:gpt-4o")).tool_calls:
+            (call,) = reply.tool_calls
+            if call["function"]["name"] == "pay":
+                await adapter.Adapter(ctx).approval("pay", [adapter.ToolCall(call["id"], **call["function"])])
+            messages += [reply.message, {"role": "tool", "tool_call_id": call["id"], "content": result}]
+
+    return turn
+
+
+CALLERS = {
+    "pydantic_ai": partial(pydantic_turn, ["Scanned.", IMAGE, BILL]),
+    "openai_agents": partial(
+        openai_turn,
+        [
+            agents.ToolOutputText(text="Scanned."),
+            agents.ToolOutputImage(image_url=PNG_URL),
+            agents.ToolOutputFileContent(file_data=PDF_URL, filename="bill.pdf"),
+        ],
+    ),
+    "langgraph": partial(
+        graph_turn,
+        [
+            TEXT_BLOCK,
+            {"type": "image", "base64": PNG_DATA, "mime_type": "image/png"},
+            {"type": "file", "base64": PDF_DATA, "mime_type": "application/pdf", "filename": "bill.pdf"},
+        ],
+    ),
+    "ctx.llm": partial(own_turn, [TEXT_BLOCK, {"type": "image_url", "image_url": {"url": PNG_URL}}, CHAT_PDF]),
+}
+OTHER_FORMS = {
+    "ToolReturn": partial(pydantic_turn, pydantic_ai.ToolReturn("Scanned.", content=[IMAGE, BILL])),
+    "no step": partial(pydantic_turn, ["Scanned.", pydantic_ai.ImageUrl(PNG_URL), BILL], durable=False),
+    "MCP": partial(openai_turn, MCP_RESULT),
+    "MCP in ctx.llm": partial(own_turn, MCP_RESULT.model_dump(mode="json", by_alias=True)["content"]),
+}
+
+
+def files_of(request: ModelRequest) -> list[str]:
+    return [part.name for part in request.parts if part.kind == "file"]
+
+
+def assert_no_bytes_as_text(model: StandInModel) -> None:
+    texts = [part.text for request in model.requests for part in request.parts if part.kind != "file"]
+    assert not [text for text in texts if PNG_DATA[:10] in text or PDF_DATA[:6] in text]
+
+
+def assert_has_files(request: ModelRequest) -> None:
+    assert files_of(request) == ["image/png", "application/pdf"]
+    assert '"filename": "bill.pdf"' in json.dumps(request.body)
+
+
+@pytest.mark.parametrize("caller", [*CALLERS, *OTHER_FORMS])
+async def test_files_outlast_a_withdrawn_approval(caller: str) -> None:
+    """The transcript has marks and attachments, and a turn that is rebuilt from it has the files."""
+    model = StandInModel([ToolCall("scan"), ToolCall("pay", {"amount": 5})], default=answer)
+    async with Chat((CALLERS | OTHER_FORMS)[caller], model) as chat:
+        await chat.post("chat", "Pay this.", user="ann", thread="a")
+        assert_has_files(chat.request)
+        for text in ("What is the total?", "Thanks."):
+            await chat.say(text)
+            assert_has_files(chat.request)
+        result = next(each for each in chat.transcript("a", user="ann") if each.type == "tool")
+    assert result.text == SHOWN
+    assert [each.filename for each in result.attachments] == ["", "bill.pdf"]
+    assert_no_bytes_as_text(model)
+
+
+@pytest.mark.parametrize("caller", CALLERS)
+async def test_files_outlast_a_failed_turn_until_it_is_edited(caller: str) -> None:
+    """A failed turn keeps its tool's files, and a rewind takes them away."""
+
+    def make_turn() -> Turn:
+        agent_turn = CALLERS[caller]()
+
+        async def turn(ctx: Context, message: str) -> None:
+            await agent_turn(ctx, message)
+            if message == "Crash.":
+                raise PermanentError("after the reply")
+
+        return turn
+
+    async with Chat(make_turn, StandInModel([ToolCall("scan")], default=answer)) as chat:
+        await chat.post("chat", "Crash.", user="ann", thread="a")
+        await chat.say("What is the total?")
+        assert_has_files(chat.request)
+        await chat.say("Hello.", replaces="Crash.")
+        assert not files_of(chat.request)
+    assert_no_bytes_as_text(chat.model)
+
+
+@pytest.mark.parametrize("caller", CALLERS)
+async def test_a_summary_gets_marks(caller: str) -> None:
+    """A summary's model reads a tool's text and the marks of its files."""
+    llm = LlmSettings(model="openai:gpt-4o", history_tokens_max=3_000)
+    async with Chat(CALLERS[caller], StandInModel([ToolCall("scan")], default=answer), llm=llm) as chat:
+        await chat.say("Look at this.")
+        await chat.talk(3, tokens=500)
+        await chat.advance(0)
+    request = next(each for each in chat.model.requests if each.prompt.startswith("<notes>"))
+    assert SHOWN in request.prompt
+    assert "Total: 5" not in request.prompt
+    assert_no_bytes_as_text(chat.model)
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+async def test_an_attached_pdf_keeps_its_name(framework: str) -> None:
+    """OpenAI gets the name of a user's PDF, in its turn and in the next."""
+    async with Chat(TURNS[framework]) as chat:
+        await chat.say("Read this.", attachments=[File(PDF, "application/pdf", "bill.pdf")])
+        await chat.say("Thanks.")
+    assert ['"filename": "bill.pdf"' in json.dumps(each.body) for each in chat.model.requests] == [True, True]
+
+
+async def test_langchain_gives_anthropic_the_name_of_a_pdf() -> None:
+    """A PDF's name becomes the title of its document, from a user and from a tool in LangChain's older form."""
+    block = {"type": "file", "source_type": "base64", "data": PDF_DATA, "mime_type": "application/pdf"}
+    result = [block | {"metadata": {"filename": "bill.pdf"}}]
+    make_model = partial(ChatAnthropic, model=ANTHROPIC_MODEL, default_headers={"Connection": "close"})
+    async with Chat(partial(graph_turn, result, make_model), StandInModel([ToolCall("scan")], default=answer)) as chat:
+        await chat.say("Compare.", attachments=[File(PDF, "application/pdf", "offer.pdf")])
+    body = json.dumps(chat.request.body)
+    assert '"title": "offer.pdf"' in body
+    assert '"title": "bill.pdf"' in body
