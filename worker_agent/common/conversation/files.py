@@ -154,9 +154,12 @@ def _with_marks(value: object) -> object:
 
 
 def _name_of(part: Mapping[str, Any]) -> str:
-    for fields in (part, part.get("extras"), part.get("metadata")):
+    # LangChain moves the `metadata` of its older form into `extras`.
+    for fields in (part, part.get("extras")):
         match fields:
             case {"filename": str(name)} | {"title": str(name)}:
+                return name
+            case {"metadata": {"filename": str(name)} | {"title": str(name)}}:
                 return name
     return ""
 

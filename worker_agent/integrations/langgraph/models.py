@@ -26,6 +26,8 @@ from worker_agent.sdk.internals import Internals
 
 INVALID_CALL = "This tool call was not carried out, because its arguments are not valid JSON."
 UNFINISHED_CALL = "The JSON arguments of your tool call lacked their end. No tool was run, so make your calls again."
+_NAME_FIELDS = {"anthropic": "title", "openai": "filename", "azure": "filename"}
+"""By provider, the field for a PDF's name."""
 
 
 class _Prompt:
@@ -34,8 +36,9 @@ class _Prompt:
     def __init__(self, run: GraphRun, model: Any, messages: Sequence[BaseMessage]) -> None:
         details = model._get_ls_params()
         name = details.get("ls_model_name", "")
-        if details.get("ls_provider") == "anthropic":
-            messages = [_with_titles(each) for each in messages]
+        name_field = _NAME_FIELDS.get(details.get("ls_provider", ""))
+        if name_field:
+            messages = [_with_pdf_names(each, name_field) for each in messages]
         source = run.conversation_source
         if source and not any(TURN_KEY in each.response_metadata for each in messages):
             source = ConversationSource()  # A summary would not make this prompt shorter.
@@ -166,19 +169,20 @@ def _has_output(chunk: BaseMessage) -> bool:
     return bool(chunk.content)
 
 
-def _with_titles(message: BaseMessage) -> BaseMessage:
-    """Give each PDF its name as a title, because LangChain sends Anthropic no `filename`."""
+def _with_pdf_names(message: BaseMessage, field: str) -> BaseMessage:
+    """Put the name of each PDF into the field of its block that LangChain sends to the provider."""
 
-    def titled(block: Any) -> Any:
+    def named(block: Any) -> Any:
         file = inline_file(block)
         if not file or not file.name or file.media_type != PDF_TYPE:
             return block
-        has_title = any("title" in (fields or ()) for fields in (block, block.get("extras"), block.get("metadata")))
-        return block if has_title else block | {"title": file.name}
+        is_standard_block = block.get("type") == "file" and "mime_type" in block
+        has_field = any(field in (fields or ()) for fields in (block, block.get("extras"), block.get("metadata")))
+        return block | {field: file.name} if is_standard_block and not has_field else block
 
     if isinstance(message.content, str):
         return message
-    return message.model_copy(update={"content": [titled(each) for each in message.content]})
+    return message.model_copy(update={"content": [named(each) for each in message.content]})
 
 
 def _with_valid_calls(messages: Sequence[BaseMessage]) -> list[BaseMessage]:

@@ -11,7 +11,7 @@ import html
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
-from worker_agent.runtime.llm.documents import PDF_TYPE
+from worker_agent.common.conversation.files import PDF_TYPE
 
 if TYPE_CHECKING:
     from playwright.async_api import CDPSession

@@ -30,6 +30,7 @@ from worker_agent.examples.models import ANTHROPIC_MODEL
 from worker_agent.integrations.langgraph import durable
 from worker_agent.integrations.openai_agents import StateSession, run
 from worker_agent.integrations.pydantic_ai import Durability
+from worker_agent.integrations.pydantic_ai.messages import answer_calls, dump, stored_content
 from worker_agent.sdk import adapter
 from worker_agent.testing import ModelRequest, StandInModel, ToolCall
 
@@ -47,6 +48,13 @@ IMAGE = pydantic_ai.BinaryContent(PNG, media_type="image/png")
 BILL = pydantic_ai.BinaryContent(PDF, media_type="application/pdf", identifier="bill.pdf")
 TEXT_BLOCK = {"type": "text", "text": "Scanned."}
 CHAT_PDF = {"type": "file", "file": {"filename": "bill.pdf", "file_data": PDF_URL}}
+OLDER_PDF = {
+    "type": "file",
+    "source_type": "base64",
+    "data": PDF_DATA,
+    "mime_type": "application/pdf",
+    "metadata": {"filename": "bill.pdf"},
+}
 MCP_RESULT = mcp_types.CallToolResult.model_validate(
     {
         "content": [
@@ -144,6 +152,10 @@ CALLERS = {
 OTHER_FORMS = {
     "ToolReturn": partial(pydantic_turn, pydantic_ai.ToolReturn("Scanned.", content=[IMAGE, BILL])),
     "no step": partial(pydantic_turn, ["Scanned.", pydantic_ai.ImageUrl(PNG_URL), BILL], durable=False),
+    "older blocks": partial(
+        graph_turn,
+        [TEXT_BLOCK, {"type": "image", "source_type": "base64", "data": PNG_DATA, "mime_type": "image/png"}, OLDER_PDF],
+    ),
     "MCP": partial(openai_turn, MCP_RESULT),
     "MCP in ctx.llm": partial(own_turn, MCP_RESULT.model_dump(mode="json", by_alias=True)["content"]),
 }
@@ -216,6 +228,19 @@ async def test_a_summary_gets_marks(caller: str) -> None:
     assert_no_bytes_as_text(chat.model)
 
 
+@pytest.mark.parametrize(
+    ("file", "media_type"),
+    [(BILL, "application/pdf"), (pydantic_ai.ImageUrl(PNG_URL), "image/png")],
+    ids=["bytes", "URL"],
+)
+def test_a_result_that_was_stored_alone_is_loaded_as_a_file(file: Any, media_type: str) -> None:
+    """An unfinished turn of Pydantic AI has its tool's result without the message around it."""
+    call = dump([pydantic_ai.ModelResponse([pydantic_ai.ToolCallPart("scan", {}, "call")])])
+    answers = answer_calls(call, {"call": stored_content(file)})
+    (request,) = pydantic_ai.ModelMessagesTypeAdapter.validate_python(answers)
+    assert [each.media_type for each in request.parts[0].files] == [media_type]
+
+
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_an_attached_pdf_keeps_its_name(framework: str) -> None:
     """OpenAI gets the name of a user's PDF, in its turn and in the next."""
@@ -227,8 +252,7 @@ async def test_an_attached_pdf_keeps_its_name(framework: str) -> None:
 
 async def test_langchain_gives_anthropic_the_name_of_a_pdf() -> None:
     """A PDF's name becomes the title of its document, from a user and from a tool in LangChain's older form."""
-    block = {"type": "file", "source_type": "base64", "data": PDF_DATA, "mime_type": "application/pdf"}
-    result = [block | {"metadata": {"filename": "bill.pdf"}}]
+    result = [OLDER_PDF]
     make_model = partial(ChatAnthropic, model=ANTHROPIC_MODEL, default_headers={"Connection": "close"})
     async with Chat(partial(graph_turn, result, make_model), StandInModel([ToolCall("scan")], default=answer)) as chat:
         await chat.say("Compare.", attachments=[File(PDF, "application/pdf", "offer.pdf")])
