@@ -37,6 +37,16 @@ REST_LEFT_OUT = "[The rest of this mail is left out, because it is too long or c
 _SMTP_LOGIN_CODES = (530, 534, 535)
 _IMAP_LOGIN_ERRORS = ("AUTHENTICATIONFAILED", "AUTHENTICATE failed")
 """Substrings of an IMAP error that mean a refused login. The second is how Microsoft refuses a token."""
+_SENDING_LIMIT = re.compile(
+    r"^5\.4\.5 "  # Gmail
+    r"|SubmissionQuotaExceeded"  # Microsoft 365
+    r"|RefuseQuota"  # Outlook.com
+    r"|Daily message quota exceeded"  # Amazon SES
+    r"|number of allowed outgoing messages"  # Plesk
+)
+"""Matches the text of an SMTP reply which says that the account has sent too much. Most come with a 5xx code."""
+SENDING_LIMIT_DELAY_S = 900
+"""How long to wait at a sending limit. It lasts for up to a day, and Gmail also limits logins."""
 
 
 class LoginRefused(PermanentError):
@@ -99,7 +109,8 @@ def _one_line(value: str) -> str:
 class Mailbox:
     """A mail account. Connections always use TLS, and verify the server's certificate.
 
-    Its methods raise `Outage` if a server is unavailable, and `PermanentError` if it refuses the login or a message.
+    Its methods raise `Outage` if a server is unavailable or the account has reached its sending limit, and
+    `PermanentError` if a server refuses the login or a message.
     """
 
     address: str
@@ -272,10 +283,14 @@ class Mailbox:
         try:
             yield
         except (OSError, imaplib.IMAP4.error) as error:  # An SMTPException is an OSError.
-            code = _smtp_code(error)
+            code, text = _smtp_reply(error)
             problem = f"{server} failed for {self.address}: {error}"
             if code in _SMTP_LOGIN_CODES or any(each in problem for each in _IMAP_LOGIN_ERRORS):
                 raise LoginRefused(problem) from None
+            if _SENDING_LIMIT.search(text):
+                advice = "wait for up to a day, or use an account with a higher limit"
+                limit = f"{self.address} has reached its sending limit at {self.smtp} ({code} {text}); {advice}"
+                raise Outage(limit, SENDING_LIMIT_DELAY_S) from None
             if code >= 500:
                 raise PermanentError(problem) from None
             raise Outage(problem) from None
@@ -303,13 +318,18 @@ def _attach(message: EmailMessage, file: MailFile) -> None:
     message.add_attachment(file.content, maintype, subtype, filename=_one_line(file.filename) or "file")
 
 
-def _smtp_code(error: Exception) -> int:
-    """Return the SMTP reply code of an error, or 0. Of several recipients' codes, return the least severe."""
+def _smtp_reply(error: Exception) -> tuple[int, str]:
+    """Return the code and the text of an error's SMTP reply, or 0 and "". Of several, return the least severe."""
+    text: str | bytes
     if isinstance(error, smtplib.SMTPRecipientsRefused):
-        return min((code for code, _ in error.recipients.values()), default=0)
-    if isinstance(error, smtplib.SMTPResponseException):
-        return error.smtp_code
-    return 0
+        code, text = min(error.recipients.values(), default=(0, b""))
+    elif isinstance(error, smtplib.SMTPResponseException):
+        code = error.smtp_code
+        text = error.smtp_error
+    else:
+        return 0, ""
+    decoded = text if isinstance(text, str) else text.decode(errors="replace")
+    return code, " ".join(decoded.split())
 
 
 class Inbox:

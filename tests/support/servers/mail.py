@@ -46,6 +46,14 @@ DOVECOT = Package(
 )
 PASSWORD = "abcd efgh ijkl mnop"
 AS_SENT = policy.default.clone(refold_source="none")
+DAILY_LIMITS = {
+    "Gmail": "550 5.4.5 Daily user sending quota exceeded. o65sm25351206pga.71 - gsmtp",
+    "Microsoft 365": "554 5.2.0 STOREDRV.Submission.Exception:SubmissionQuotaExceededException",
+    "Outlook.com": "554 5.2.0 STOREDRV.Submission.Exception:OutboundSpamException; Actual verdict is RefuseQuota.",
+    "SES": "454 Throttling failure: Daily message quota exceeded.",
+    "Plesk": "554 5.7.0 The limit on the number of allowed outgoing messages was exceeded. Try again later.",
+}
+"""For `smtp_replies`: what each service says once an account has sent too much."""
 
 CONFIGURATION = """\
 base_dir = {directory}/run

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.servers.mail import PASSWORD, MailServers, running_mail_servers
+from tests.support.servers.mail import DAILY_LIMITS, PASSWORD, MailServers, running_mail_servers
 from worker_agent import Outage, PermanentError
 from worker_agent.channels.mailbox import LoginRefused, Mail, Mailbox
 
@@ -67,6 +67,23 @@ def test_errors_say_whether_to_retry(servers: MailServers, starttls: bool) -> No
     for error in Outage, PermanentError:
         with pytest.raises(error):
             mailbox.send("bob@example.org", "s", "t", key="k")
+
+
+@pytest.mark.parametrize("service", DAILY_LIMITS)
+def test_a_sending_limit_is_an_outage_with_a_long_delay(servers: MailServers, service: str) -> None:
+    """Most services report it with the code of a permanent failure."""
+    mailbox = servers.mailbox("ann@example.com")
+    servers.smtp_replies[:] = [DAILY_LIMITS[service]]
+    with pytest.raises(Outage, match="sending limit") as raised:
+        mailbox.send("bob@example.org", "s", "t", key="k")
+    assert raised.value.delay_s >= 600
+
+
+def test_a_recipients_full_mailbox_is_no_sending_limit(servers: MailServers) -> None:
+    """Neither its word "quota" nor an IP address is taken for one."""
+    servers.smtp_replies[:] = ["552 5.2.2 The recipient at 10.5.4.5 is over quota"]
+    with pytest.raises(PermanentError):
+        servers.mailbox("ann@example.com").send("bob@example.org", "s", "t", key="k")
 
 
 def test_an_error_does_not_hold_a_password_that_cannot_be_sent() -> None:
