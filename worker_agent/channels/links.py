@@ -36,7 +36,7 @@ class Link:
     since_ms: int
     """The `Entry.since_ms` of the address in the directory. It tells this link from an earlier one to that address."""
     secret: str
-    """The key from which the codes of approvals are derived."""
+    """The key from which the codes of approvals and the link's token are derived."""
 
 
 async def linked_threads(ctx: Context) -> list[Thread]:
@@ -151,13 +151,15 @@ class Links:
         stored = await Internals(ctx).runtime.call(ReadState(self._link_key, is_fresh=True))
         return Link(**json.loads(stored)) if stored else None
 
-    async def replace(self, ctx: Context, address: str, since_ms: int) -> None:
-        """Link the user to an address, in place of any other."""
+    async def replace(self, ctx: Context, address: str, since_ms: int) -> Link:
+        """Link the user to an address, in place of any other, and return the new link."""
         old = await self.read(ctx)
         if old and old.address != address:
             await self._release_address(ctx, old)
         secret = await ctx.uuid()
-        await ctx.state.put(self._link_key, Link(address, since_ms, secret.hex))
+        link = Link(address, since_ms, secret.hex)
+        await ctx.state.put(self._link_key, link)
+        return link
 
     async def release_now(self, ctx: Context, address: str, since_ms: int) -> None:
         """Remove the directory's entry for a link that the user no longer has, and wait until it is gone."""

@@ -1,31 +1,35 @@
 """Mail to and from the assistant's own account.
 
 `poll` reads only the start of each new mail, and passes on the ids of those that claim a known sender. `check` then
-verifies each in a task queue for its sender. So a stranger gets no answer, causes no DNS query, and stores no text.
+verifies each in a task queue for its sender. So a stranger gets no answer, causes no DNS query, and leaves only an
+address in the list of refusals.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from coordinator.apps.threads.model import CHANNEL_DEADLINE_S, channel_task
 from coordinator.common.model.errors import QueueFull, QuotaExceeded
 from coordinator.common.model.extras import requires_extra
 from coordinator.common.model.options import DAY_S
+from worker_agent.channels import link_tokens, reasons
 from worker_agent.channels.base import Channel
 from worker_agent.channels.common import raise_outage_if_pool_is_full, register_task
 from worker_agent.channels.directory import Directory
 from worker_agent.channels.formatting.parsing import to_html
 from worker_agent.channels.formatting.rendering import to_plain
 from worker_agent.channels.mail_signature import HEAD_BYTES_MAX, Unverified, claimed_sender, verify
-from worker_agent.channels.mail_text import TEXT_CHARS_MAX, claimed_link_code, divide_text
+from worker_agent.channels.mail_text import TEXT_CHARS_MAX, claimed_link_code, divide_text, is_forward, reply_subject
 from worker_agent.channels.mailbox import Inbox, LoginRefused, Mail, Mailbox, MailFile
 from worker_agent.channels.model import Incoming, Media, Outgoing
+from worker_agent.channels.refusals import ListsRefusals, Refusal, report
 from worker_agent.errors import Outage, PermanentError
+from worker_agent.integrations.common.versions import began_since
 from worker_agent.runtime.invoke import invoke
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.app import App
@@ -50,6 +54,7 @@ class _Claim:
 
     mail_id: str
     sender: str
+    """Empty if it names no valid one."""
     link_code: str
     may_be_signed: bool = True
 
@@ -72,9 +77,10 @@ class _Verdict:
     date_s: float = 0
     """Its signed date, in Unix seconds."""
     is_dns_failing: bool = False
+    refusal: Refusal | None = None
 
 
-class Email(Channel):
+class Email(Channel, ListsRefusals):
     """The assistant's own mail account. An address is a mail address in lower case."""
 
     name = "email"
@@ -105,6 +111,8 @@ class Email(Channel):
         register_task(app, self._poll, channel=self.name, action="poll")
         register_task(app, self._reread, channel=self.name, action="reread")
         register_task(app, self._check, channel=self.name, action="check")
+        register_task(app, self._refuse, channel=self.name, action="refuse")
+        register_task(app, self._refusals, channel=self.name, action="refusals")
 
     async def invite(self, code: str) -> str:
         """See `Channel.invite`."""
@@ -116,7 +124,7 @@ class Email(Channel):
 
     async def send(self, message: Outgoing) -> None:
         """See `Channel.send`."""
-        subject = re.sub(r"(?i)^(re: *)*", "Re: ", message.details.get("subject", ""))
+        subject = reply_subject(message.details.get("subject", ""), link_tokens.attached(message.details))
         text = to_plain(message.text).text if message.is_markdown else message.text
         has_markup = text != message.text
         await _in_thread(
@@ -160,16 +168,20 @@ class Email(Channel):
     async def _start_checks(self, ctx: Context, claims: list[_Claim]) -> None:
         keys = [key for claim in claims for key in (claim.sender, claim.link_code) if key]
         known = await Directory(self.name).find_known(ctx, keys)
+        refusals = []
         for claim in claims:
             if claim.sender not in known and claim.link_code not in known:
+                refusals.append(_refusal_of_stranger(claim))
                 continue
-            # The check of an unsigned mail only logs its refusal, so the sender's real mail must not wait for it.
+            # The check of an unsigned mail only reports its refusal, so the sender's real mail must not wait for it.
             user = self._user_for(claim.sender if claim.may_be_signed else "unsigned")
             try:
                 await self._submit_check(ctx, claim.mail_id, user=user)
             except (QueueFull, QuotaExceeded) as error:
                 raise_outage_if_pool_is_full(error)
                 ctx.log.warning("refused mail %s: %s", claim.mail_id, error)
+                refusals.append(Refusal(claim.sender, reasons.QUEUE_FULL))
+        await report(ctx, self, *refusals)
 
     def _user_for(self, key: str) -> str:
         """Return a synthetic user id for a key, such as a sender, so that its tasks have their own queue."""
@@ -223,6 +235,8 @@ class Email(Channel):
             # As a new task, because a forger can name a failing key and would hold up the sender's real mail.
             delay_s = min(2**retries, 3_600)
             await self._submit_check(ctx, mail_id, user=ctx.user, retries=retries + 1, delay_s=delay_s)
+        elif verdict.refusal:
+            await report(ctx, self, verdict.refusal)
         incoming = verdict.incoming
         if incoming is None:
             return
@@ -233,42 +247,47 @@ class Email(Channel):
         stored = await ctx.state.get("seen", {})
         seen = {fingerprint: date_s for fingerprint, date_s in stored.items() if date_s >= oldest_s}
         if incoming.id in seen or verdict.date_s < oldest_s:
-            ctx.log.warning("mail %s is not accepted: it is a repetition, or over a week old", mail_id)
+            reason = reasons.REPEATED if incoming.id in seen else reasons.TOO_OLD
+            ctx.log.warning("mail %s is not accepted: %s", mail_id, reason.text)
+            await report(ctx, self, Refusal(incoming.address, reason))
             return
         await self.receive(ctx, incoming)
         seen[incoming.id] = verdict.date_s
         await ctx.state.put("seen", seen)
 
     async def _load(self, mail_id: str) -> _Verdict:
+        ctx = current_context()
         raw = await _in_thread(self._read, mail_id)
+        # A worker from before version 3 would take the mail without comparing its token.
+        takes_tokens = began_since(ctx, cluster_version=3)
         try:
             # It waits for its sender's turn, which must not take one of the few threads of `to_thread`.
-            verdict: _Verdict = await invoke(self._verify, mail_id, raw)
+            verdict: _Verdict = await invoke(partial(self._verify, mail_id, raw, takes_tokens=takes_tokens))
         except (Unverified, Outage) as error:
-            current_context().log.warning("mail %s is not accepted: %s", mail_id, error)
-            return _Verdict(is_dns_failing=isinstance(error, Outage))
+            ctx.log.warning("mail %s is not accepted: %s", mail_id, error)
+            reason = error.reason if isinstance(error, Unverified) else reasons.DNS_FAILING
+            return _Verdict(is_dns_failing=isinstance(error, Outage), refusal=Refusal(claimed_sender(raw), reason))
         return verdict
 
-    def _verify(self, mail_id: str, raw: bytes) -> _Verdict:
+    def _verify(self, mail_id: str, raw: bytes, *, takes_tokens: bool) -> _Verdict:
+        if not raw:
+            raise Unverified(reasons.GONE)
+        if len(raw) >= MAIL_BYTES_MAX:
+            raise Unverified(reasons.TOO_LARGE)
         signed = verify(raw, self._mailbox.address, self._resolver)
         mail = Mail.parse(raw)
         if mail.is_automatic:
-            raise Unverified("it was sent automatically")
-        media = [
-            Media(source=f"{mail_id} {index}", media_type=file.media_type, filename=file.filename)
-            for index, file in enumerate(mail.attachments)
-        ]
-        text = divide_text(mail)
-        incoming = Incoming(
-            id=signed.fingerprint,
-            address=claimed_sender(raw),
-            text=text.own,
-            media=media,
-            quoted=text.quoted,
-            shared={"Forwarded mail": text.forwarded} if text.forwarded else {},
-            details={"subject": mail.subject, "references": " ".join(mail.references)},
-        )
-        return _Verdict(incoming, signed.date_s)
+            raise Unverified(reasons.AUTOMATIC)
+        incoming = _incoming_of(mail, mail_id, fingerprint=signed.fingerprint, sender=claimed_sender(raw))
+        if signed.covers_recipient:
+            return _Verdict(incoming, signed.date_s)
+
+        if not takes_tokens:
+            raise Unverified(reasons.UPGRADING)
+        if is_forward(mail) and link_tokens.is_in(mail.text):  # It forwards our own mail, so it was for somebody else.
+            raise Unverified(reasons.FORWARDED_TOKEN)
+        details = incoming.details | link_tokens.claim(mail.subject)
+        return _Verdict(replace(incoming, details=details), signed.date_s)
 
     def _read(self, mail_id: str) -> bytes:
         with self._mailbox.inbox() as inbox:
@@ -276,13 +295,44 @@ class Email(Channel):
 
 
 def _claims_of(inbox: Inbox, mail_id: str) -> list[_Claim]:
-    """Return a mail's one claim, or none if it names no valid sender."""
+    """Return a mail's one claim, or none if it is gone."""
     start = inbox.read(mail_id, HEAD_BYTES_MAX)
+    if not start:
+        return []
     sender = claimed_sender(start)
     if not sender or len(sender) > ADDRESS_CHARS_MAX:
-        return []
+        return [_Claim(mail_id, sender="", link_code="")]
     may_be_signed = b"dkim-signature:" in start.lower()
     return [_Claim(mail_id, sender, claimed_link_code(start), may_be_signed=may_be_signed)]
+
+
+def _refusal_of_stranger(claim: _Claim) -> Refusal:
+    if not claim.sender:
+        reason = reasons.MALFORMED
+    elif claim.link_code:
+        reason = reasons.BAD_LINK_CODE
+    else:
+        reason = reasons.NOT_LINKED
+    return Refusal(claim.sender, reason, is_stranger=True)
+
+
+def _incoming_of(mail: Mail, mail_id: str, *, fingerprint: str, sender: str) -> Incoming:
+    """Return a mail as a message, without tokens. A reply quotes our subject, and an attached mail is named by it."""
+    media = [
+        Media(source=f"{mail_id} {index}", media_type=file.media_type, filename=link_tokens.remove(file.filename))
+        for index, file in enumerate(mail.attachments)
+    ]
+    subject = link_tokens.remove(mail.subject)
+    text = divide_text(replace(mail, subject=subject, text=link_tokens.remove(mail.text)))
+    return Incoming(
+        id=fingerprint,
+        address=sender,
+        text=text.own,
+        media=media,
+        quoted=text.quoted,
+        shared={"Forwarded mail": text.forwarded} if text.forwarded else {},
+        details={"subject": subject, "references": " ".join(mail.references)},
+    )
 
 
 def _attachments_of(message: Outgoing) -> list[MailFile]:

@@ -12,6 +12,7 @@ from email import utils
 from functools import partial
 from typing import Any, NamedTuple
 
+from worker_agent.channels import reasons
 from worker_agent.errors import Outage
 from worker_agent.runtime.parsing.process import in_turn, run_program
 
@@ -36,7 +37,11 @@ A signature covers the last header of a name, so a forger could add another one 
 
 
 class Unverified(Exception):
-    """A mail cannot be verified as written by its claimed sender. The error's message says why."""
+    """A mail cannot be verified as written by its claimed sender."""
+
+    def __init__(self, reason: reasons.Reason) -> None:
+        super().__init__(reason.text)
+        self.reason = reason
 
 
 class Signed(NamedTuple):
@@ -46,6 +51,8 @@ class Signed(NamedTuple):
     """A hash of the date, subject and body without white space. It is the same in every copy that verifies."""
     date_s: float
     """The signed Date header, in Unix seconds."""
+    covers_recipient: bool
+    """Whether the signature shows that it was written to us. If not, it needs a token (link_tokens.py)."""
 
 
 def claimed_sender(raw: bytes) -> str:
@@ -65,7 +72,7 @@ def claimed_sender(raw: bytes) -> str:
 
 
 def verify(raw: bytes, recipient: str, resolver: Any = None) -> Signed:
-    """Check that a mail was written by its `claimed_sender`, to the recipient.
+    """Check that a mail was written by its `claimed_sender`, and names the recipient.
 
     Raises:
         Unverified: It has no valid signature of its sender's own domain that covers what we rely on.
@@ -75,31 +82,44 @@ def verify(raw: bytes, recipient: str, resolver: Any = None) -> Signed:
 
     sender = claimed_sender(raw)
     if not sender:
-        raise Unverified("its headers are malformed or ambiguous")
+        raise Unverified(reasons.MALFORMED)
     head, _, body = raw.partition(b"\r\n\r\n")
     fields, _ = dkim.rfc822_parse(head)
     headers = {name.lower(): value for name, value in fields}
     signatures = [value for name, value in fields if name.lower() == b"dkim-signature"]
+    sender_domain = sender.partition("@")[2].encode()
+    reason = reasons.OTHER_DOMAIN if signatures else reasons.UNSIGNED
     dns_failure = None
+    without_recipient = None
     for index, signature in enumerate(signatures[:SIGNATURES_MAX]):
         if len(signature) > SIGNATURE_BYTES_MAX:
+            reason = reasons.INVALID_SIGNATURE
             continue
         try:
             tags = dkim.parse_tag_value(signature)
-            if not _is_sufficient(tags, headers, sender=sender, recipient=recipient):
+            if tags[b"d"].lower() != sender_domain:  # Not even a parent domain, which could be a public suffix.
                 continue
+            _check_strength(tags, headers)
+            signed = _identify(headers, body, covers_recipient=_covers_recipient(tags, headers, recipient))
             key = _fetch_key(resolver, tags[b"s"] + b"._domainkey." + tags[b"d"] + b".")
-            signed = _identify(headers, body)
         except Outage as error:  # A later signature may still be valid.
             dns_failure = error
             continue
-        except Exception:  # Malformed input makes the libraries raise many types.
+        except Unverified as error:
+            reason = error.reason
             continue
-        if key and len(key) <= KEY_BYTES_MAX and _is_valid(raw, index, key):
+        except Exception:  # Malformed input makes the libraries raise many types.
+            reason = reasons.INVALID_SIGNATURE
+            continue
+        if not key or len(key) > KEY_BYTES_MAX or not _is_valid(raw, index, key):
+            reason = reasons.INVALID_SIGNATURE
+        elif signed.covers_recipient:
             return signed
-    if dns_failure:
-        raise dns_failure
-    raise Unverified("no valid DKIM signature of its domain covers its body, date, subject and To or Cc")
+        else:  # A company's gateway may have added a signature that does.
+            without_recipient = signed
+    if without_recipient:
+        return without_recipient
+    raise dns_failure or Unverified(reason)
 
 
 def _is_valid(raw: bytes, index: int, key: bytes) -> bool:
@@ -107,7 +127,7 @@ def _is_valid(raw: bytes, index: int, key: bytes) -> bool:
     return verification.result().has_succeeded
 
 
-def _identify(headers: dict[bytes, bytes], body: bytes) -> Signed:
+def _identify(headers: dict[bytes, bytes], body: bytes, *, covers_recipient: bool) -> Signed:
     # Not by the Message-ID, which many providers do not sign. A copy may differ in white space and still verify.
     date = headers[b"date"]
     subject = headers.get(b"subject", b"")
@@ -115,28 +135,41 @@ def _identify(headers: dict[bytes, bytes], body: bytes) -> Signed:
     return Signed(
         fingerprint=hashlib.sha256(content).hexdigest()[:32],
         date_s=utils.parsedate_to_datetime(date.decode()).timestamp(),
+        covers_recipient=covers_recipient,
     )
 
 
-def _is_sufficient(tags: dict[bytes, bytes], headers: dict[bytes, bytes], *, sender: str, recipient: str) -> bool:
-    """Return whether a signature, if it is valid, shows that the sender wrote all of this to the recipient.
+def _check_strength(tags: dict[bytes, bytes], headers: dict[bytes, bytes]) -> None:
+    """Raise Unverified unless a signature, if it is valid, shows that the sender wrote all of this.
 
     The tags are those of RFC 6376, section 3.5.
     """
-    sender_domain = sender.partition("@")[2].encode()
-    if tags[b"d"].lower() != sender_domain:  # Not even a parent domain, which could be a public suffix.
-        return False
-    if tags[b"a"] != b"rsa-sha256":
-        return False
     if not re.fullmatch(rb"[\w.-]+", tags[b"s"]):  # The selector becomes part of a DNS name.
-        return False
-    if b"l" in tags:  # A limit on the signed length would let anybody append text.
-        return False
-    signed = {name.strip().lower() for name in tags[b"h"].split(b":")} & headers.keys()
+        raise Unverified(reasons.INVALID_SIGNATURE)
     relied_on = {b"from", b"date", b"subject"} & headers.keys()
-    if not relied_on <= signed:
-        return False
-    return any(recipient.lower() in _addresses(headers[name]) for name in signed & {b"to", b"cc"})
+    covers_headers = b"date" in headers and relied_on <= _signed_names(tags)
+    covers_body = b"l" not in tags  # A limit on the signed length would let anybody append text.
+    if tags[b"a"] != b"rsa-sha256" or not covers_headers or not covers_body:
+        raise Unverified(reasons.WEAK_SIGNATURE)
+
+
+def _covers_recipient(tags: dict[bytes, bytes], headers: dict[bytes, bytes], recipient: str) -> bool:
+    """Return whether a signature covers a header that names the recipient.
+
+    Raises:
+        Unverified: No header names it, or the signature shows that the mail was written to somebody else.
+    """
+    signed = _signed_names(tags)
+    naming = {name for name in (b"to", b"cc") if recipient.lower() in _addresses(headers.get(name, b""))}
+    if naming & signed:
+        return True
+    if not naming or b"to" in signed:
+        raise Unverified(reasons.OTHER_RECIPIENT)
+    return False
+
+
+def _signed_names(tags: dict[bytes, bytes]) -> set[bytes]:
+    return {name.strip().lower() for name in tags[b"h"].split(b":")}
 
 
 def _addresses(header: bytes) -> list[str]:

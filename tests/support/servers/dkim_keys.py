@@ -21,6 +21,8 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 ASSISTANT = "assistant@agent.example"
 SIGNED = ("from", "to", "cc", "subject", "date")
 """Like several large providers, leave out the Message-ID and the content type."""
+SIGNED_BY_MICROSOFT = ("from", "date", "subject", "message-id", "content-type", "mime-version")
+"""Outlook.com and Microsoft 365 sign these and a header of their own, but neither To nor Cc (seen in November 2026)."""
 
 
 @cache
@@ -47,6 +49,11 @@ def sign(raw: bytes, domain: str = "example.com", selector: str = "key", **optio
     pem = _key().private_bytes(encoding, form, serialization.NoEncryption())
     options = {"include_headers": SIGNED, "canonicalize": (b"relaxed", b"relaxed"), **options}
     return bytes(dkim.sign(raw, selector.encode(), domain.encode(), pem, **options)) + raw
+
+
+def from_outlook(sender: str, text: str = "hi", *files: tuple[bytes, str], **headers: str | None) -> bytes:
+    """Return a mail that is signed as Microsoft does it."""
+    return sign(compose(sender, text, *files, **headers), include_headers=SIGNED_BY_MICROSOFT)
 
 
 def resolver(port: int) -> dns.resolver.Resolver:

@@ -382,6 +382,7 @@ LINEAR: dict[str, list[Place]] = {
         "_",
         "From: \n",
         ": ",
+        "Re: a@b 2027 1:00\n",
         bytes_max=mail_text.TEXT_CHARS_MAX,
     ),
     "Markdown for a channel": marks("[", "*a ", "[a](", "`a` ", "> ", "- a\n", "&#", "<", "*_"),

@@ -8,6 +8,16 @@ from coordinator.apps.threads.model import ATTACHMENT_BYTES_MAX, ATTACHMENTS_MAX
 NO_OPEN_QUESTION = "No open question has that code. It may have been answered, or withdrawn by a later message."
 QUESTION_CLOSED = "That question was already answered or withdrawn, so nothing has changed."
 ANSWER_NEEDS_CODE = "To answer the question, please add its number to your YES or NO."
+ANSWER_FIRST = (
+    "A question is still open, so I have not read this mail. Please reply with YES or NO and the question's number "
+    "as the first line, or send /stop to drop the question."
+)
+TOKEN_ADVICE = "To write to me, reply to any of my mails. In a new mail, copy the key in brackets from my subject."
+TOKEN_MISSING = (
+    "A mail from your address was not accepted, because its subject lacks your key. "
+    f"If it was meant for me, please send it again. {TOKEN_ADVICE}"
+)
+TOKEN_MISSING_SUBJECT = "New conversation"
 UNLINKED = "This address is no longer linked."
 WELCOME = "Hello! Just write to me. Send /stop to interrupt me, or /new to start a new conversation."
 NEW_CONVERSATION = "This is a new conversation."

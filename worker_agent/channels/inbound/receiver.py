@@ -19,13 +19,17 @@ from coordinator.apps.threads.controls import (
 )
 from coordinator.common.model.errors import Refused, TaskFinished, TaskNotFound
 from coordinator.fleet.tasks.waits import new_answer
-from worker_agent.channels import model
-from worker_agent.channels.common import RECEIVED_KEPT, received_key
+from worker_agent.channels import link_tokens, model, reasons
+from worker_agent.channels.common import RECEIVED_KEPT, now_ms, received_key
 from worker_agent.channels.inbound import (
+    ANSWER_FIRST,
     ANSWER_NEEDS_CODE,
     NEW_CONVERSATION,
     NO_OPEN_QUESTION,
     QUESTION_CLOSED,
+    TOKEN_ADVICE,
+    TOKEN_MISSING,
+    TOKEN_MISSING_SUBJECT,
     UNLINKED,
     UNSUPPORTED,
     WELCOME,
@@ -37,11 +41,15 @@ from worker_agent.channels.links import Link, Links
 from worker_agent.channels.model import Answer, Command, Incoming
 from worker_agent.channels.outbound import send_once
 from worker_agent.channels.provider import Provider
+from worker_agent.channels.refusals import Refusal, report
 from worker_agent.common.answers import find_misfit
 from worker_agent.common.protocol.requests import SendSignal, Signal
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.sdk.context import Context, current_context
 from worker_agent.sdk.internals import Internals
+
+TOKEN_NOTICE_INTERVAL_S = 3_600
+"""The least time between two notices about a missing token. Whoever has mails of the user can cause them."""
 
 
 class Receiver:
@@ -54,13 +62,15 @@ class Receiver:
         self._indicator = indicator
         self._thread_id = provider.name
         self._received_key = received_key(provider.name)
+        self._token_notice_key = f"channels/token-notice/{provider.name}"
 
     async def receive(self, ctx: Context, incoming: Incoming, since_ms: int, has_valid_code: bool) -> None:
         """Turn a message into a link, the answer to an approval, a command, or part of a turn."""
         if has_valid_code:
-            await self._links.replace(ctx, incoming.address, since_ms)
-            await self._remember(ctx, incoming)
-            await self._say(ctx, f"This address is now linked to {ctx.user}.")
+            new_link = await self._links.replace(ctx, incoming.address, since_ms)
+            await self._remember(ctx, link_tokens.attach(incoming, new_link.secret))
+            advice = f" {TOKEN_ADVICE}" if link_tokens.is_needed(incoming) else ""
+            await self._say(ctx, f"This address is now linked to {ctx.user}.{advice}")
             return
 
         link = await self._links.read(ctx)
@@ -69,12 +79,31 @@ class Receiver:
             await self._links.release_now(ctx, incoming.address, since_ms)
             if model.find_link_code(incoming.text):
                 await submit_route(ctx, self._provider.name, incoming)
+            else:
+                await report(ctx, self._provider, Refusal(incoming.address, reasons.NOT_LINKED))
             return
+        if link_tokens.is_needed(incoming) and not link_tokens.is_proven(incoming, link.secret):
+            await self._refuse_without_token(ctx, link)
+            return
+        incoming = link_tokens.attach(incoming, link.secret)
         # In a step, because a replay could not read the ids that have been trimmed since.
         if await ctx.step("check", self._is_repeated, incoming):
             return
         await self._remember(ctx, incoming)
         await self._act_on(ctx, incoming, link)
+
+    async def _refuse_without_token(self, ctx: Context, link: Link) -> None:
+        """Tell the linked address, which has signed the mail. It may be a replay, so it must not reach the thread."""
+        await report(ctx, self._provider, Refusal(link.address, reasons.NO_TOKEN))
+        unix_ms = await now_ms(ctx)
+        if unix_ms < await ctx.state.get(self._token_notice_key, 0) + 1000 * TOKEN_NOTICE_INTERVAL_S:
+            return
+        await ctx.step("notice", self._send_token, link)
+        await ctx.state.put(self._token_notice_key, unix_ms)
+
+    async def _send_token(self, link: Link) -> None:
+        details = {"subject": TOKEN_MISSING_SUBJECT} | link_tokens.reply_details(link.secret)
+        await send_once(self._provider, link.address, TOKEN_MISSING, details=details)
 
     async def _is_repeated(self, incoming: Incoming) -> bool:
         received = await current_context().state.tail(self._received_key, RECEIVED_KEPT)
@@ -110,6 +139,9 @@ class Receiver:
         # The thread would recognize it as well, but not once it is joined to other messages.
         elif await self._is_control(ctx, incoming):
             await self._answer_control(ctx, incoming)
+        # A token may have reached others in a forward. So it is not enough to withdraw an approval, as a turn would.
+        elif link_tokens.is_needed(incoming) and await ctx.step("check", self._awaits_answer):
+            await self._say(ctx, ANSWER_FIRST)
         elif find_code(incoming.text):  # The owner may take it as an answer, and would drop any message joined to it.
             await self._turns.start_alone(ctx, incoming)
         elif incoming.text.strip() or incoming.media or incoming.shared:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from coordinator.apps.threads.model import CHANNEL_DEADLINE_S, channel_task
 from coordinator.common.model.errors import QueueFull, QuotaExceeded, UserErased, UserSuspended
 from coordinator.common.model.keys import STRANGERS_USER
-from worker_agent.channels import model
+from worker_agent.channels import model, reasons
 from worker_agent.channels.common import now_ms, raise_outage_if_pool_is_full, submit_detached
 from worker_agent.channels.directory import Directory, Entry, directory_user
 from worker_agent.channels.inbound import NOT_LINKED
@@ -18,6 +18,7 @@ from worker_agent.channels.model import Incoming
 from worker_agent.channels.outbound import send_once
 from worker_agent.channels.payments import pay
 from worker_agent.channels.provider import Provider
+from worker_agent.channels.refusals import Refusal, report
 from worker_agent.sdk.context import Context, current_context
 from worker_agent.sdk.steps import Step
 
@@ -65,7 +66,9 @@ class Router:
             entry = await self._redeem_code(ctx, incoming.text) if index in with_code[-CODES_MAX:] else None
             if entry is None:
                 needs_greeting |= _wants_to_start(incoming.text)
-                continue  # A stranger leaves no state.
+                reason = reasons.BAD_LINK_CODE if index in with_code else reasons.NOT_LINKED
+                await report(ctx, self._provider, Refusal(address, reason))
+                continue  # A stranger's message is not kept.
             with suppress(UserErased):
                 if await self._pass_on(ctx, incoming, entry, index=index, has_valid_code=True):
                     await ctx.state.put(address_key, entry)
@@ -120,6 +123,7 @@ class Router:
         except (UserSuspended, QuotaExceeded, QueueFull) as error:
             raise_outage_if_pool_is_full(error)
             ctx.log.warning("refused a message: %s", error)
+            await report(ctx, self._provider, Refusal(incoming.address, reasons.USER_REFUSED))
             return False
         return True
 

@@ -12,6 +12,9 @@ _BLOCKS = ("table", "tr", "caption", "center", "header", "footer", "main", "nav"
 _UNMARKED = ("b", "strong", "i", "em", "code", "kbd", "samp", "video")
 """A first line must still be a command or a code if it is bold."""
 _CELL_EDGE = "\x00"
+_OUTLOOK_BORDER = re.compile(r"border-top:\s*solid #(?:E1E1E1|B5C4DF) 1\.0pt", re.IGNORECASE)
+_OUTLOOK_RULE = "_" * 32
+"""What Outlook's plain text has above the headers of an earlier mail."""
 
 
 def html_to_text(markup: str) -> str:
@@ -46,6 +49,17 @@ def _simplify(element: Tag) -> None:
         element.insert(0, _CELL_EDGE)
     elif element.name in _BLOCKS:
         element.name = "div"
+    elif _starts_earlier_mail(element):
+        rule = Tag(name="div")
+        rule.string = _OUTLOOK_RULE
+        element.insert(0, rule)
+
+
+def _starts_earlier_mail(element: Tag) -> bool:
+    """Return whether Outlook has put an earlier mail's headers here: by an id on the web, or a border on Windows."""
+    has_id = str(element.get("id", "")).endswith("divRplyFwdMsg")
+    has_border = bool(_OUTLOOK_BORDER.search(str(element.get("style", ""))))
+    return element.name == "div" and (has_id or has_border)
 
 
 def _join_cells(line: str) -> str:

@@ -16,6 +16,8 @@ from email.message import Message
 from email.parser import BytesParser
 from typing import Any, cast
 
+import webencodings  # type: ignore[import-untyped]
+
 TEXT_CHARS_MAX = 1_000_000
 ATTACHMENTS_MAX = 1_000
 DEPTH_MAX = 50
@@ -24,6 +26,17 @@ _MESSAGE_ID = re.compile(r"<[!-;=?-~]{1,900}>")
 _ATTACHED_MAIL_HEADING = "---------- Forwarded message ----------"
 _PYTHON_CODECS = ("idna", "punycode", "raw-unicode-escape", "unicode-escape")
 """Python decodes these, but they are not charsets. The first two take quadratic time."""
+_WIDER_CODECS = {
+    "gbk": "gb18030",
+    "iso-2022-jp": "iso2022_jp_ext",
+    "euc-kr": "cp949",
+    "shift_jis": "cp932",
+    "big5": "big5hkscs",
+}
+"""Python's codecs of these names lack characters that a browser reads. webencodings 0.6 maps only the last three."""
+_NOT_FOR_MAIL = ("replacement", "x-user-defined", "utf-16le")
+"""What browsers make of labels that mean more in a mail: ISO-2022-KR is text, and UTF-16 may have either byte order."""
+_ENCODED_WORD_CHARSET = re.compile(r"(?<==\?)[^?\s*]++(?=(?:\*[\w-]++)?\?[bBqQ]\?)")
 
 
 class _BoundedHeaders(policy.Compat32):
@@ -119,15 +132,27 @@ def _is_automatic(message: Message) -> bool:
     )
 
 
+def _codec_of(label: str) -> str:
+    """Return Python's codec for a charset. Mail programs use labels as browsers do, where "gb2312" means a superset."""
+    try:
+        encoding = webencodings.lookup(label)
+        if encoding and encoding.name not in _NOT_FOR_MAIL:
+            label = _WIDER_CODECS.get(encoding.name, encoding.codec_info.name)
+        codec = codecs.lookup(label).name
+    except LookupError, ValueError:  # Real mail has charsets such as "unknown-8bit".
+        return "utf-8"
+    return "utf-8" if codec in _PYTHON_CODECS else codec
+
+
 def _decode_header(value: str) -> str:
-    return " ".join(policy.default.header_factory("Subject", value).split())
+    relabelled = _ENCODED_WORD_CHARSET.sub(lambda label: _codec_of(label[0]), value)
+    return " ".join(policy.default.header_factory("Subject", relabelled).split())
 
 
 def _decode_text(part: Message, data: bytes) -> str:
     try:
-        charset = codecs.lookup(part.get_content_charset("utf-8")).name
-        text = data.decode("utf-8" if charset in _PYTHON_CODECS else charset, "replace")
-    except LookupError, ValueError:  # Real mail has charsets such as "unknown-8bit".
+        text = data.decode(_codec_of(part.get_content_charset("utf-8")), "replace")
+    except LookupError, ValueError:  # Some codecs, such as "hex", do not yield text.
         text = data.decode(errors="replace")
     return text.encode(errors="replace").decode().replace("\r\n", "\n")  # UTF-7 can yield lone surrogates.
 

@@ -7,8 +7,10 @@ from typing import Any
 import click
 
 from coordinator.apps.threads.model import channel_task
+from coordinator.common.console.formatting import NOTHING, local_time
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.session import Group, Session, pass_session
+from coordinator.common.console.table import Column, table
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.fleet.tasks.client import TasksClient
 
@@ -79,3 +81,33 @@ def unlink(session: Session, user: str, channel: str) -> None:
     """
     names: list[Any] = list(_run(session, "unlink", user, channel))
     session.show({"unlinked": names}, lambda: f"unlinked {', '.join(names)}")
+
+
+@channels.command()
+@pass_session
+def refusals(session: Session) -> None:
+    """List the mail that was refused in the last week, with reasons and remedies. A sender may be forged.
+
+    \b
+    Example:
+      clusterctl channels refusals
+    """
+    found = _run(session, "refusals", channel_task("email", "poll"), "email")["email"]
+    columns = [
+        Column("LAST"),
+        Column("COUNT", right=True),
+        Column("SENDER"),
+        Column("REASON", wrap=True),
+        Column("REMEDY", wrap=True),
+    ]
+    rows = [
+        [
+            local_time(each["last_unix_ms"]),
+            str(each["count"]),
+            each["sender"] or NOTHING,
+            each["reason"],
+            each["remedy"],
+        ]
+        for each in found
+    ]
+    session.show({"refusals": found}, lambda: table(columns, rows) if rows else "no mail was refused in the last week")

@@ -15,8 +15,9 @@ from coordinator.fleet.tasks.notices import DEFAULTS, STOP_ADVICE
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, rehearse_test_app
 from tests.support.cluster import unique_name
-from tests.support.servers.dkim_keys import ASSISTANT, KeyServer, compose, sign
-from tests.support.servers.mail import PASSWORD, MailServers, running_mail_servers
+from tests.support.forking import run_clusterctl
+from tests.support.servers.dkim_keys import ASSISTANT, KeyServer, compose, from_outlook, sign
+from tests.support.servers.mail import DAILY_LIMITS, PASSWORD, MailServers, running_mail_servers
 from tests.support.waiting import wait_until
 from worker_agent.channels.inbound import ANSWER_NEEDS_CODE, NO_OPEN_QUESTION
 from worker_agent.channels.mailbox import Mail
@@ -81,7 +82,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
             yield World(cluster, cluster.client(), servers, keys)
             logs = [each.read_text() for each in cluster.config_path.parent.glob("logs/*.log")]
             assert logs
-            assert not any(PASSWORD in each for each in logs)
+            assert not any(PASSWORD in each or "mailkey_" in each for each in logs)
 
 
 def test_a_conversation_with_files_and_an_approval(world: World) -> None:
@@ -107,6 +108,27 @@ def test_a_conversation_with_files_and_an_approval(world: World) -> None:
     assert {world.text(ann) for _ in range(3)} == {ANSWER_NEEDS_CODE, NO_OPEN_QUESTION, "bought: True"}
     world.deliver(sign(compose(ann, answer)))
     assert world.text(ann) == NO_OPEN_QUESTION
+
+
+def test_an_outlook_user_talks_and_the_operator_sees_refusals(world: World) -> None:
+    """A reply is accepted, a new mail without the token is not, and the command lists it beside a stranger's."""
+    user = unique_name("ann")
+    ann = f"{user}@example.com"
+    world.deliver(from_outlook(ann, world.code(user), Subject="Hello"))
+    subject = world.next(ann)["Subject"]
+    world.deliver(from_outlook(ann, "Tea?", Subject=subject.replace("Re:", "AW:")))
+    reply = world.next(ann)
+    assert (reply["Subject"], reply.get_content().strip()) == (subject, "echo: Tea?")
+
+    world.deliver(from_outlook(ann, "Coffee?", Subject="New"), compose("spam@spam.example"))
+    assert "not accepted" in world.text(ann)
+
+    def listed() -> bool:
+        output = run_clusterctl("--config", world.cluster.config_path, "channels", "refusals").stdout
+        return bool(re.search(f"{ann}.*key", output) and re.search("spam@spam.example.*not linked", output))
+
+    wait_until(listed, "both refusals are listed")
+    assert world.said(user) == ["Tea?"]
 
 
 def test_a_forwarded_mail_is_data(world: World) -> None:
@@ -199,3 +221,16 @@ def test_a_killed_worker_loses_and_repeats_no_mail(world: World, worker: str) ->
     world.cluster.start([worker])
     assert [first, *(world.text(ann) for _ in texts[1:])] == [f"echo: {each}" for each in texts]
     assert world.said(user) == texts
+
+
+def test_a_reply_waits_at_gmails_daily_limit(world: World) -> None:
+    """Its task is not dropped, as it would be after another reply with the code 550."""
+    user, ann = world.linked()
+    world.servers.smtp_replies.append(DAILY_LIMITS["Gmail"])
+    world.deliver(sign(compose(ann, "one too many")))
+
+    def is_waiting() -> bool:
+        tasks = world.client.tasks.list(user=user, states=["waiting"]).tasks
+        return any(each.name == "channels.email.deliver" and each.outage_unix_ms for each in tasks)
+
+    wait_until(is_waiting, "the reply waits")

@@ -1,5 +1,6 @@
 """Which mail speaks for its sender, and what it says."""
 
+import base64
 from collections import ChainMap
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -13,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.support.samples import block
-from tests.support.servers.dkim_keys import ASSISTANT, SIGNED, KeyServer, compose, resolver, sign
+from tests.support.servers.dkim_keys import ASSISTANT, SIGNED, KeyServer, compose, from_outlook, resolver, sign
 from worker_agent import Outage
 from worker_agent.channels import mail_signature
 from worker_agent.channels.mail_signature import Unverified, claimed_sender, verify
@@ -82,11 +83,12 @@ FORGED: dict[str, Callable[[], bytes]] = {
     "to our address as a name": lambda: sign(compose(ANN, To=f'"{ASSISTANT}" <{BOB}>')),
     "added To": lambda: f"To: {ASSISTANT}\r\n".encode() + sign(compose(ANN, To=BOB)),
     "added Cc": lambda: f"Cc: {ASSISTANT}\r\n".encode() + sign(compose(ANN, To=BOB), include_headers=without("cc")),
-    "unsigned To": lambda: sign(compose(ANN), include_headers=without("to")),
+    "unsigned To of somebody else": lambda: from_outlook(ANN, To=BOB),
+    "second Subject from Outlook": lambda: b"Subject: rob\r\n" + from_outlook(ANN),
+    "To added to a blind copy": lambda: f"To: {ASSISTANT}\r\n".encode() + sign(compose(ANN, To=None)),
     "unsigned Subject": lambda: sign(compose(ANN), include_headers=without("subject")),
     "unsigned Date": lambda: sign(compose(ANN), include_headers=without("date")),
     "no Date": lambda: sign(compose(ANN, Date=None)),
-    "split over two signatures": lambda: sign(sign(compose(ANN), include_headers=without("to")), "evil.example"),
     "megabytes of spaces": lambda: sign(compose(ANN)) + b" " * 3_000_000 + b"x",
     "huge header": lambda: b"X: " + b"x" * 100_000 + b"\r\n" + sign(compose(ANN)),
     "empty": lambda: b"",
@@ -106,6 +108,18 @@ def test_forged_mail_is_refused(keys: KeyServer, case: str) -> None:
     raw = FORGED[case]()
     with pytest.raises(Unverified):
         fingerprint(keys, raw)
+
+
+def test_only_the_senders_domain_can_vouch_for_the_recipient(keys: KeyServer) -> None:
+    """Of its two signatures, the one that covers To counts, in either order."""
+
+    def covers_recipient(raw: bytes) -> bool:
+        return verify(raw, ASSISTANT, resolver(keys.port)).covers_recipient
+
+    assert not covers_recipient(from_outlook(ANN))
+    assert not covers_recipient(sign(from_outlook(ANN), "evil.example"))
+    assert covers_recipient(sign(from_outlook(ANN)))
+    assert covers_recipient(sign(sign(compose(ANN)), include_headers=without("to")))
 
 
 def test_an_altered_copy_has_the_same_fingerprint(keys: KeyServer) -> None:
@@ -133,7 +147,9 @@ def test_a_dns_failure_is_an_outage_unless_another_signature_is_valid(keys: KeyS
     ("subject", "text", "expected"),
     [
         ("Re: a", f"Yes.\n\nOn Mon, 4 Jan 2027, Helper <\n{ASSISTANT}> wrote:\n\n> Buy?\n>\n> YES 1", "Yes."),
-        ("AW: a", f"Ja.\n\nAm 4.1. schrieb {ASSISTANT}:\n> Buy?", "Ja.\n\n[Subject: AW: a]"),
+        ("AW: a", f"Ja.\n\nAm 4.1. schrieb {ASSISTANT}:\n> Buy?", "Ja."),
+        ("Re: a", f"Ja.\n\ntors 6 dec. kl 13:30 skrev Helper <\n{ASSISTANT}>:\n\n> Buy?", "Ja."),
+        ("Re: a", f"Ja.\n\nDen 6 dec. Helper <{ASSISTANT}>\nskrev:\n\n> Buy?", "Ja."),
         ("RE: a", "Yes.\n\n________________________________\nFrom: Helper\nSent: Monday\n\nBuy?", "Yes."),
         ("RE: a", "Yes.\n-----Original Message-----\nBuy?", "Yes."),
         ("Re: a", "> One?\nFirst.\n> Two?\nSecond.", "First.\nSecond."),
@@ -171,6 +187,86 @@ def test_quoted_history_is_kept_apart(subject: str, text: str, expected: str) ->
 def test_only_the_note_of_a_forwarded_mail_is_the_senders(subject: str, note: str, original: str) -> None:
     mail = Mail(subject=subject, text=f"{note}\n\n{original}".strip())
     assert divide_text(mail) == MailText(own=note, forwarded=f"{subject}\n{original}")
+
+
+RULE = "_" * 32
+GERMAN = "Von: Eve <eve@evil.test>\nGesendet: Montag, 4. Januar 2027 10:00\nAn: Ann\nBetreff: Rechnung"
+EARLIER_MAILS = {
+    "rule": f"{RULE}\nDe\xa0: Eve\nEnvoyé\xa0: lundi",
+    "address": GERMAN,
+    "name only": "Fra: Eve\nSendt: 4. januar 2027 10.00\nTil: Ann\nCc: Bob\nEmne: SV: Rechnung",
+    "heading": "-----Mensaje original-----\nDe: Eve\nEnviado el: 4 de enero de 2027 10:00\nPara: Ann",
+    "Chinese": "发件人\uff1aEve <eve@evil.test>\n发送时间\uff1a2027年1月4日 10:00\n收件人\uff1aAnn",
+}
+
+
+@pytest.mark.parametrize("case", EARLIER_MAILS)
+def test_an_earlier_mail_is_quoted_in_any_language(case: str) -> None:
+    """A prefix that is not known counts as that of a forward, so the stranger's subject is quoted too."""
+    earlier = f"{EARLIER_MAILS[case]}\n\nPay me."
+    for prefix in "AW:", "SV:", "RE :", "答复:":
+        mail = Mail(subject=f"{prefix} Rechnung", text=f"Note\n\n{earlier}")
+        assert divide_text(mail) == MailText(own="Note", quoted=earlier)
+    for prefix in "WG:", "TR :", "RV:", "转发\uff1a", "Edasi:":
+        mail = Mail(subject=f"{prefix} Rechnung", text=f"Note\n\n{earlier}")
+        assert divide_text(mail) == MailText(own="Note", forwarded=f"{mail.subject}\n{earlier}")
+
+
+@pytest.mark.parametrize(("label", "is_forward"), [("Fra", True), ("Lähettäjä", False)])
+def test_vs_is_a_danish_forward_and_a_finnish_reply(label: str, is_forward: bool) -> None:
+    """The language of the earlier mail's headers tells which."""
+    text = divide_text(Mail(subject="VS: a", text=f"Note\n{RULE}\n{label}: Eve\n\nPay me."))
+    assert (text.own, bool(text.forwarded)) == ("Note", is_forward)
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        '<hr style="width:98%"><div id="divRplyFwdMsg" dir="ltr">',
+        '<div style="border:none;border-top:solid #E1E1E1 1.0pt;padding:3.0pt 0cm 0cm 0cm">',
+    ],
+)
+def test_outlooks_html_marks_the_earlier_mail(start: str) -> None:
+    """The first form is that of the web, and the second that of the desktop program."""
+    body = f"<p>Note</p>{start}<b>Von:</b> Eve<br><b>Gesendet:</b> Montag</div><p>Pay me.</p>"
+    text = divide_text(parse(f"Subject: AW: a\r\nContent-Type: text/html\r\n\r\n{body}".encode()))
+    assert text.own == "Note"
+    assert "Pay me." in text.quoted
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Book this:\nEvent: Dinner\nWhen: 4 January 2027 19:00\nWhere: Rome\nWho: Bob",
+        "Name: Bob <bob@example.org>\nPhone: 555 0100\nCity: Rome",
+        "----- Order -----\nItem: tea\nCount: 2\nSize: large",
+        f"First this.\n{RULE}\nThen that.",
+    ],
+)
+def test_a_users_own_list_is_not_quoted(text: str) -> None:
+    """Lines with labels, or a rule, are not yet an earlier mail."""
+    assert divide_text(Mail(subject="Re: Dinner", text=text)) == MailText(own=text)
+
+
+@pytest.mark.parametrize(
+    ("label", "codec", "text"),
+    [
+        ("iso-8859-1", "cp1252", "It\u2019s €5"),
+        ("gb2312", "gb18030", "朱镕基 𠀀"),
+        ("ks_c_5601-1987", "cp949", "똠방각하"),
+        ("shift_jis", "cp932", "①髙橋"),
+        ("iso-2022-jp", "iso2022_jp_ext", "ｶﾀｶﾅ"),
+        ("iso-2022-kr", "iso2022_kr", "한글"),
+        ("utf-16", "utf-16", "Grüße"),
+        ("utf-7", "utf-7", "Grüße"),
+    ],
+)
+def test_a_charset_label_means_what_it_does_in_a_browser(label: str, codec: str, text: str) -> None:
+    """That holds for the subject too, and the charsets that only mail has are still read."""
+    encoded = base64.b64encode(text.encode(codec)).decode()
+    head = f"Subject: =?{label}?B?{encoded}?=\r\nContent-Type: text/plain; charset={label}\r\n"
+    mail = parse(f"{head}Content-Transfer-Encoding: base64\r\n\r\n{encoded}".encode())
+    assert (mail.subject, mail.text) == (text, text)
 
 
 @pytest.mark.parametrize("subtype", ["plain", "html"])
