@@ -2079,6 +2079,70 @@ class ListNodesResponse(Record, proto="cluster.ListNodesResponse"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ExpectedAnswer(Record, proto="thread.ExpectedAnswer"):
+    """The answers that a question takes. Any other is refused, and the question stays open."""
+
+    schema: str = ""
+    """The JSON Schema of an answer. The other fields take precedence. If it is empty, any value fits."""
+    refuses_yes: bool = False
+    """`true` does not fit, so a client offers no Approve."""
+    refuses_no: bool = False
+    """`false` does not fit, so a client offers no Deny."""
+    takes_reason: bool = False
+    """Any string fits, and is a no with its reason."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class OpenQuestion(Record, proto="task.OpenQuestion"):
+    """A question that awaits its answer."""
+
+    id: str = ""
+    """The task's id, a colon and the TaskQuestion's id, which is what `TaskSignal.answers` takes."""
+    task_id: str = ""
+    """The task that asks."""
+    task_name: str = ""
+    """Its handler."""
+    user: str = ""
+    """Its user. May be empty."""
+    prompt: str = ""
+    """The wait's prompt, or the tool call that needs an approval. A long one is cut."""
+    signals: Sequence[str] = field(default_factory=list)
+    """Any one of these signals answers it."""
+    expects: ExpectedAnswer = field(default_factory=ExpectedAnswer._absent)
+    """Which answers it takes. If this is not set, it takes any."""
+    asked_unix_ms: int = 0
+    """When its wait began."""
+    is_for_staff: bool = False
+    """The task's user may not answer it."""
+    senders: Sequence[str] = field(default_factory=list)
+    """The only senders that may answer it, if the wait names any."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class HashRange(Record, proto="task.HashRange"):
+    """A range of key hashes."""
+
+    first: int = 0
+    """The first hash."""
+    last: int = 0
+    """The last hash."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ListQuestionsResponse(Record, proto="task.ListQuestionsResponse"):
+    """Matching questions."""
+
+    questions: Sequence[OpenQuestion] = field(default_factory=list)
+    """Newest first."""
+    is_truncated: bool = False
+    """More questions may match."""
+    silent_shards: Sequence[int] = field(default_factory=list)
+    """The shards that did not answer. Their questions are missing from the list."""
+    ranges: Sequence[HashRange] = field(default_factory=list)
+    """With `is_routed`: the shards that this answer covers."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class ResidentSize(Record, proto="resident.ResidentSize"):
     """The size of a resident's stored files, and the limits that applied when they were stored."""
 
@@ -2124,16 +2188,6 @@ class ResidentInfo(Record, proto="resident.ResidentInfo"):
     """The task of its current or last run, which has its log."""
     size: ResidentSize = field(default_factory=ResidentSize._absent)
     """The size of its last checkpoint. Absent before the first."""
-
-
-@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
-class HashRange(Record, proto="task.HashRange"):
-    """A range of key hashes."""
-
-    first: int = 0
-    """The first hash."""
-    last: int = 0
-    """The last hash."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2414,22 +2468,8 @@ class WaitInfo(Record, proto="task.WaitInfo"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
-class ExpectedAnswer(Record, proto="thread.ExpectedAnswer"):
-    """The answers that a question takes. Any other is refused, and the question stays open."""
-
-    schema: str = ""
-    """The JSON Schema of an answer. The other fields take precedence. If it is empty, any value fits."""
-    refuses_yes: bool = False
-    """`true` does not fit, so a client offers no Approve."""
-    refuses_no: bool = False
-    """`false` does not fit, so a client offers no Deny."""
-    takes_reason: bool = False
-    """Any string fits, and is a no with its reason."""
-
-
-@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class TaskQuestion(Record, proto="task.TaskQuestion"):
-    """A wait that the task's user may answer."""
+    """A wait that asks the task's user, or staff, for an answer."""
 
     id: str = ""
     """Tells it from the task's other waits, also from those for the same signals."""
@@ -2443,6 +2483,10 @@ class TaskQuestion(Record, proto="task.TaskQuestion"):
     """Which answers it takes. If this is not set, it takes any."""
     asked_unix_ms: int = 0
     """When its wait began."""
+    senders: Sequence[str] = field(default_factory=list)
+    """For staff: the only senders that may answer it, if the wait names any."""
+    until_unix_ms: int = 0
+    """For staff: when its wait times out."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -2603,6 +2647,8 @@ class TaskInfo(Record, proto="task.TaskInfo"):
     unset_fields: str = ""
     """The fields of `result` that were never set in a pydantic model, as JSON or a reference: {"patch": {"email":
     true}}. Empty if there are none."""
+    open_questions: Sequence[OpenQuestion] = field(default_factory=list)
+    """Its open questions, for its user and for staff. Only GetTask sets them. A user's token gets only the user's."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -3270,6 +3316,10 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     stored."""
     argument_names: Sequence[str] = field(default_factory=list)
     """On "user": the names of the other arguments that its turn was given. Their values are in the task's record."""
+    senders: Sequence[str] = field(default_factory=list)
+    """Only between a handler and its task's owner: see TaskQuestion."""
+    until_unix_ms: int = 0
+    """Likewise."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

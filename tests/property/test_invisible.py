@@ -59,7 +59,7 @@ def strings_in(value: object) -> str:
 
 def views(prompt: str, calls: list[ToolCall]) -> dict[str, str]:
     """Return what each client gets to show."""
-    entries = [message_entry(calls), *UserApprovals({"go": prompt}, calls).opened(1)]
+    entries = [message_entry(calls), *UserApprovals({"go": prompt}, calls).opened(1, 2)]
     reply, asked, approval = [Parse(each.value, ThreadEvent(id="e", turn="t")) for each in entries]
     question = TaskQuestion(signals=["go"], prompt=asked.text)
     record = from_proto(records.ThreadEvent, approval)
@@ -158,5 +158,5 @@ def test_spelling_does_not_count_towards_that_limit() -> None:
 
 def test_a_call_that_the_page_runs_stays_exact() -> None:
     call = ToolCall("c", "insert", '{"text": "a\u200bb"}')
-    _, approval = UserApprovals({"go": ""}, [call], is_front_end_call=True).opened(1)
+    _, approval = UserApprovals({"go": ""}, [call], is_front_end_call=True).opened(1, 2)
     assert json.loads(approval.value)["tool_calls"] == [call._asdict()]

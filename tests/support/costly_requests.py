@@ -168,6 +168,7 @@ _BODIES: dict[str, Callable[[Shape], Json]] = {
 """The bodies of the routes that do not take a task's arguments, or any JSON."""
 _QUERIES = {
     ("GET", "/v1/tasks"): "limit=1000",
+    ("GET", "/v1/questions"): "limit=1000",
     ("POST", "/v1/tasks/{name}"): "wait_s=45",
     ("GET", "/v1/threads/{id}"): "limit=1000",
     ("GET", "/v1/threads/{id}/search"): "q=absent",
@@ -188,6 +189,8 @@ def build(method: str, route: str, shape: Shape, history: History) -> Request:
     is_read = method in ("GET", "HEAD")
     thread = LONG_THREAD if is_read else "short"
     values = {"id": history.task_id if route.startswith("/v1/tasks") else thread, "position": "1", "index": "0"}
+    if route.startswith("/v1/questions"):
+        values["id"] = f"{history.task_id}:ok.1"
     name = "echo"
     if route.startswith("/v1/blobs") and not is_read:
         name = "other"

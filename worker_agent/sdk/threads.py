@@ -124,6 +124,15 @@ def summary_entry(read: ThreadPage, text: str, covers: ThreadSpan) -> JournalEnt
     )
 
 
+class _Shown(NamedTuple):
+    prompts: dict[str, str]
+    """By signal."""
+    calls: list[ToolCall]
+    question: str
+    """The prompts and the calls as one text."""
+    expects: dict[str, Any] | None
+
+
 class UserApprovals(NamedTuple):
     """The events of a wait that the user may answer. Each signal is one approval."""
 
@@ -136,8 +145,8 @@ class UserApprovals(NamedTuple):
     held_call_ids: Sequence[str] = ()
     expects: ExpectedAnswer | None = None
 
-    def opened(self, started_ms: int) -> list[JournalEntry]:
-        """Return the events that ask. Every client shows these, so this is where invisible characters are marked."""
+    def show(self) -> _Shown:
+        """Return what a person is shown. Every client shows this, so it is where invisible characters are marked."""
         prompts = {signal: reveal(cut(prompt, SHOWN_CHARS_MAX)) for signal, prompt in self.prompts.items()}
         calls = _fit_calls(self.calls)
         # A page runs its call, so it needs the exact arguments.
@@ -151,6 +160,11 @@ class UserApprovals(NamedTuple):
         ]
         question = cut("\n".join(filter(None, lines)), QUESTION_CHARS_MAX)
         expects = MessageToDict(self.expects, preserving_proto_field_name=True) if self.expects else None
+        return _Shown(prompts=prompts, calls=shown_calls, question=question, expects=expects)
+
+    def opened(self, started_ms: int, until_ms: int) -> list[JournalEntry]:
+        """Return the events that ask."""
+        prompts, shown_calls, question, expects = self.show()
         approvals = [
             message_entry(
                 shown_calls,
@@ -178,6 +192,29 @@ class UserApprovals(NamedTuple):
     def closed(self, end: WaitEnd | None) -> list[JournalEntry]:
         answers = {end.name: {"value": end.value, "sender": end.sender}} if end else {}
         return [thread_entry(type="answer", signal=name, **answers.get(name, {})) for name in self.prompts]
+
+
+class StaffQuestion(NamedTuple):
+    """The events of a wait that asks what `asked` does, but that the user may not answer. No thread shows it."""
+
+    asked: UserApprovals
+    senders: Sequence[str]
+
+    def opened(self, started_ms: int, until_ms: int) -> list[JournalEntry]:
+        shown = self.asked.show()
+        event = thread_entry(
+            type="staff_question",
+            signal=" ".join(shown.prompts),
+            text=shown.question,
+            expects=shown.expects,
+            senders=self.senders,
+            unix_ms=started_ms,
+            until_unix_ms=until_ms,
+        )
+        return [event]
+
+    def closed(self, end: WaitEnd | None) -> list[JournalEntry]:
+        return [thread_entry(type="staff_answer", signal=" ".join(self.asked.prompts))]
 
 
 async def write_entries(replay: Replay, name: str, place: object, entries: Sequence[JournalEntry]) -> None:

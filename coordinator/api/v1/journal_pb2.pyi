@@ -77,6 +77,7 @@ class TaskRow(_message.Message):
     SIGNAL_DIGESTS_FIELD_NUMBER: _builtins.int
     OUTPUT_BYTES_FIELD_NUMBER: _builtins.int
     FILES_DIGEST_FIELD_NUMBER: _builtins.int
+    QUESTION_INDEXES_FIELD_NUMBER: _builtins.int
     attempt_id: _builtins.int
     """The random id of the running attempt, which is the fence; 0 for none."""
     last_write: _builtins.int
@@ -155,6 +156,10 @@ class TaskRow(_message.Message):
     def signal_digests(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """By id, digests of the values of callers' signals that are pending or in `signal_ids`."""
 
+    @_builtins.property
+    def question_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The key prefixes of the indexes of open questions that list the task. From cluster version 3."""
+
     def __init__(
         self,
         *,
@@ -189,10 +194,11 @@ class TaskRow(_message.Message):
         signal_digests: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
         output_bytes: _builtins.int = ...,
         files_digest: _builtins.bytes = ...,
+        question_indexes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "crash_group", b"crash_group", "interruption", b"interruption", "task", b"task", "told_until", b"told_until", "traits", b"traits", "unadmitted", b"unadmitted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "attempt_id", b"attempt_id", "cancels_children", b"cancels_children", "counted_as", b"counted_as", "counted_bytes", b"counted_bytes", "crash_group", b"crash_group", "files_digest", b"files_digest", "has_committed", b"has_committed", "has_relatives", b"has_relatives", "has_retractions", b"has_retractions", "holder_address", b"holder_address", "index", b"index", "interruption", b"interruption", "item_id", b"item_id", "keeps_key", b"keeps_key", "last_write", b"last_write", "line", b"line", "lines", b"lines", "log_bytes", b"log_bytes", "log_bytes_saved", b"log_bytes_saved", "output_bytes", b"output_bytes", "place", b"place", "request_digest", b"request_digest", "signal_digests", b"signal_digests", "signal_ids", b"signal_ids", "steps", b"steps", "task", b"task", "timer_unix_ms", b"timer_unix_ms", "told_until", b"told_until", "traits", b"traits", "unadmitted", b"unadmitted", "watchers", b"watchers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "attempt_id", b"attempt_id", "cancels_children", b"cancels_children", "counted_as", b"counted_as", "counted_bytes", b"counted_bytes", "crash_group", b"crash_group", "files_digest", b"files_digest", "has_committed", b"has_committed", "has_relatives", b"has_relatives", "has_retractions", b"has_retractions", "holder_address", b"holder_address", "index", b"index", "interruption", b"interruption", "item_id", b"item_id", "keeps_key", b"keeps_key", "last_write", b"last_write", "line", b"line", "lines", b"lines", "log_bytes", b"log_bytes", "log_bytes_saved", b"log_bytes_saved", "output_bytes", b"output_bytes", "place", b"place", "question_indexes", b"question_indexes", "request_digest", b"request_digest", "signal_digests", b"signal_digests", "signal_ids", b"signal_ids", "steps", b"steps", "task", b"task", "timer_unix_ms", b"timer_unix_ms", "told_until", b"told_until", "traits", b"traits", "unadmitted", b"unadmitted", "watchers", b"watchers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__told_until: _TypeAlias = _typing.Literal["told_until"]  # noqa: Y015
     _WhichOneofArgType__told_until: _TypeAlias = _typing.Literal["_told_until", b"_told_until"]  # noqa: Y015

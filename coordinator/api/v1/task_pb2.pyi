@@ -757,7 +757,7 @@ Global___WakeCondition: _TypeAlias = WakeCondition  # noqa: Y015
 
 @_typing.final
 class TaskQuestion(_message.Message):
-    """A wait that the task's user may answer."""
+    """A wait that asks the task's user, or staff, for an answer."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -767,6 +767,8 @@ class TaskQuestion(_message.Message):
     TAKES_CODE_FIELD_NUMBER: _builtins.int
     EXPECTS_FIELD_NUMBER: _builtins.int
     ASKED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    SENDERS_FIELD_NUMBER: _builtins.int
+    UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Tells it from the task's other waits, also from those for the same signals."""
     prompt: _builtins.str
@@ -775,6 +777,8 @@ class TaskQuestion(_message.Message):
     """The answer is a code, which the user can also send as a message, to the turn's thread or from a chat client."""
     asked_unix_ms: _builtins.int
     """When its wait began."""
+    until_unix_ms: _builtins.int
+    """For staff: when its wait times out."""
     @_builtins.property
     def signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Any one of these signals answers it."""
@@ -782,6 +786,10 @@ class TaskQuestion(_message.Message):
     @_builtins.property
     def expects(self) -> _thread_pb2.ExpectedAnswer:
         """Which answers it takes. If this is not set, it takes any."""
+
+    @_builtins.property
+    def senders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For staff: the only senders that may answer it, if the wait names any."""
 
     def __init__(
         self,
@@ -792,14 +800,80 @@ class TaskQuestion(_message.Message):
         takes_code: _builtins.bool = ...,
         expects: _thread_pb2.ExpectedAnswer | None = ...,
         asked_unix_ms: _builtins.int = ...,
+        senders: _abc.Iterable[_builtins.str] | None = ...,
+        until_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expects", b"expects"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_unix_ms", b"asked_unix_ms", "expects", b"expects", "id", b"id", "prompt", b"prompt", "signals", b"signals", "takes_code", b"takes_code"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_unix_ms", b"asked_unix_ms", "expects", b"expects", "id", b"id", "prompt", b"prompt", "senders", b"senders", "signals", b"signals", "takes_code", b"takes_code", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TaskQuestion: _TypeAlias = TaskQuestion  # noqa: Y015
+
+@_typing.final
+class OpenQuestion(_message.Message):
+    """A question that awaits its answer."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
+    TASK_NAME_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    PROMPT_FIELD_NUMBER: _builtins.int
+    SIGNALS_FIELD_NUMBER: _builtins.int
+    EXPECTS_FIELD_NUMBER: _builtins.int
+    ASKED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    IS_FOR_STAFF_FIELD_NUMBER: _builtins.int
+    SENDERS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The task's id, a colon and the TaskQuestion's id, which is what `TaskSignal.answers` takes."""
+    task_id: _builtins.str
+    """The task that asks."""
+    task_name: _builtins.str
+    """Its handler."""
+    user: _builtins.str
+    """Its user. May be empty."""
+    prompt: _builtins.str
+    """The wait's prompt, or the tool call that needs an approval. A long one is cut."""
+    asked_unix_ms: _builtins.int
+    """When its wait began."""
+    is_for_staff: _builtins.bool
+    """The task's user may not answer it."""
+    @_builtins.property
+    def signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Any one of these signals answers it."""
+
+    @_builtins.property
+    def expects(self) -> _thread_pb2.ExpectedAnswer:
+        """Which answers it takes. If this is not set, it takes any."""
+
+    @_builtins.property
+    def senders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The only senders that may answer it, if the wait names any."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        task_id: _builtins.str = ...,
+        task_name: _builtins.str = ...,
+        user: _builtins.str = ...,
+        prompt: _builtins.str = ...,
+        signals: _abc.Iterable[_builtins.str] | None = ...,
+        expects: _thread_pb2.ExpectedAnswer | None = ...,
+        asked_unix_ms: _builtins.int = ...,
+        is_for_staff: _builtins.bool = ...,
+        senders: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expects", b"expects"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_unix_ms", b"asked_unix_ms", "expects", b"expects", "id", b"id", "is_for_staff", b"is_for_staff", "prompt", b"prompt", "senders", b"senders", "signals", b"signals", "task_id", b"task_id", "task_name", b"task_name", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OpenQuestion: _TypeAlias = OpenQuestion  # noqa: Y015
 
 @_typing.final
 class ReplayDifference(_message.Message):
@@ -923,6 +997,7 @@ class TaskInfo(_message.Message):
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     IS_TRIMMED_FIELD_NUMBER: _builtins.int
     UNSET_FIELDS_FIELD_NUMBER: _builtins.int
+    OPEN_QUESTIONS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Opaque and safe in URLs."""
     name: _builtins.str
@@ -1037,6 +1112,10 @@ class TaskInfo(_message.Message):
     def trace_context(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """From the submission."""
 
+    @_builtins.property
+    def open_questions(self) -> _containers.RepeatedCompositeFieldContainer[Global___OpenQuestion]:
+        """Its open questions, for its user and for staff. Only GetTask sets them. A user's token gets only the user's."""
+
     def __init__(
         self,
         *,
@@ -1088,10 +1167,11 @@ class TaskInfo(_message.Message):
         cluster_version: _builtins.int = ...,
         is_trimmed: _builtins.bool = ...,
         unset_fields: _builtins.str = ...,
+        open_questions: _abc.Iterable[Global___OpenQuestion] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "cancel_requested", b"cancel_requested", "cluster_version", b"cluster_version", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "is_paused", b"is_paused", "is_trimmed", b"is_trimmed", "last_signal_id", b"last_signal_id", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "questions", b"questions", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "tokens", b"tokens", "trace_context", b"trace_context", "unset_fields", b"unset_fields", "user", b"user", "wait", b"wait", "waiting_cause", b"waiting_cause", "waiting_reason", b"waiting_reason", "waiting_summary", b"waiting_summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "cancel_requested", b"cancel_requested", "cluster_version", b"cluster_version", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "id", b"id", "is_paused", b"is_paused", "is_trimmed", b"is_trimmed", "last_signal_id", b"last_signal_id", "name", b"name", "next_task_id", b"next_task_id", "open_questions", b"open_questions", "outage_unix_ms", b"outage_unix_ms", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "questions", b"questions", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "tokens", b"tokens", "trace_context", b"trace_context", "unset_fields", b"unset_fields", "user", b"user", "wait", b"wait", "waiting_cause", b"waiting_cause", "waiting_reason", b"waiting_reason", "waiting_summary", b"waiting_summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1327,6 +1407,7 @@ class Task(_message.Message):
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     IS_TRIMMED_FIELD_NUMBER: _builtins.int
     UNSET_FIELDS_FIELD_NUMBER: _builtins.int
+    STAFF_QUESTIONS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Opaque and safe in URLs."""
     name: _builtins.str
@@ -1481,6 +1562,10 @@ class Task(_message.Message):
     def questions(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskQuestion]:
         """The waits that its user may answer. GetTask leaves out those whose answer has arrived. Not in lists."""
 
+    @_builtins.property
+    def staff_questions(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskQuestion]:
+        """The waits with a prompt that its user may not answer. From cluster version 3."""
+
     def __init__(
         self,
         *,
@@ -1552,10 +1637,11 @@ class Task(_message.Message):
         cluster_version: _builtins.int = ...,
         is_trimmed: _builtins.bool = ...,
         unset_fields: _builtins.str = ...,
+        staff_questions: _abc.Iterable[Global___TaskQuestion] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["difference", b"difference", "pipeline", b"pipeline", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "awaited_resident", b"awaited_resident", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "cluster_version", b"cluster_version", "cost_usd", b"cost_usd", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "fails_over_budget", b"fails_over_budget", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "is_listener", b"is_listener", "is_serial_in_thread", b"is_serial_in_thread", "is_trimmed", b"is_trimmed", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "losses", b"losses", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pauses", b"pauses", "pending_app_version", b"pending_app_version", "pending_differences", b"pending_differences", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "questions", b"questions", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unpriced_calls", b"unpriced_calls", "unset_fields", b"unset_fields", "user", b"user", "wait", b"wait", "waiting_cause", b"waiting_cause", "waiting_reason", b"waiting_reason", "waiting_summary", b"waiting_summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempts", b"attempts", "attempts_max", b"attempts_max", "awaited_resident", b"awaited_resident", "caller_id", b"caller_id", "cancel_requested", b"cancel_requested", "cluster_version", b"cluster_version", "cost_usd", b"cost_usd", "difference", b"difference", "due_unix_ms", b"due_unix_ms", "error", b"error", "error_code", b"error_code", "expires_unix_ms", b"expires_unix_ms", "fails_over_budget", b"fails_over_budget", "failures", b"failures", "finish_reason", b"finish_reason", "finished_unix_ms", b"finished_unix_ms", "has_deadline", b"has_deadline", "has_output", b"has_output", "id", b"id", "interruptions", b"interruptions", "is_listener", b"is_listener", "is_serial_in_thread", b"is_serial_in_thread", "is_trimmed", b"is_trimmed", "isolate", b"isolate", "last_signal_id", b"last_signal_id", "latency_origin_unix_ms", b"latency_origin_unix_ms", "losses", b"losses", "name", b"name", "next_task_id", b"next_task_id", "outage_unix_ms", b"outage_unix_ms", "output_offset", b"output_offset", "output_tokens", b"output_tokens", "outputs", b"outputs", "parent_id", b"parent_id", "pauses", b"pauses", "pending_app_version", b"pending_app_version", "pending_differences", b"pending_differences", "pipeline", b"pipeline", "pool", b"pool", "priority", b"priority", "priority_max", b"priority_max", "questions", b"questions", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "result", b"result", "run_unix_ms", b"run_unix_ms", "schedule", b"schedule", "sequence", b"sequence", "serial", b"serial", "signals", b"signals", "staff_questions", b"staff_questions", "started_unix_ms", b"started_unix_ms", "state", b"state", "submitted_unix_ms", b"submitted_unix_ms", "taker_id", b"taker_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "tokens", b"tokens", "trace_context", b"trace_context", "unpriced_calls", b"unpriced_calls", "unset_fields", b"unset_fields", "user", b"user", "wait", b"wait", "waiting_cause", b"waiting_cause", "waiting_reason", b"waiting_reason", "waiting_summary", b"waiting_summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2423,6 +2509,94 @@ class ListTasksResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListTasksResponse: _TypeAlias = ListTasksResponse  # noqa: Y015
+
+@_typing.final
+class ListQuestionsRequest(_message.Message):
+    """Requests the open questions that the caller may answer, and that match all given filters."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    STAFF_ONLY_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    IS_ROUTED_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    SENDER_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Only those of this task or pipeline."""
+    user: _builtins.str
+    """Only those of this user's tasks."""
+    staff_only: _builtins.bool
+    """Leave out those that a task's user may answer."""
+    limit: _builtins.int
+    """Up to 1,000; 0 means 100."""
+    is_routed: _builtins.bool
+    """See TaskService."""
+    sender: _builtins.str
+    """Set by a worker that passes the call on: its caller, as in TaskSignal."""
+    @_builtins.property
+    def credential(self) -> Global___TaskCredential:
+        """See TaskService."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        user: _builtins.str = ...,
+        staff_only: _builtins.bool = ...,
+        limit: _builtins.int = ...,
+        is_routed: _builtins.bool = ...,
+        credential: Global___TaskCredential | None = ...,
+        sender: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "is_routed", b"is_routed", "limit", b"limit", "name", b"name", "sender", b"sender", "staff_only", b"staff_only", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListQuestionsRequest: _TypeAlias = ListQuestionsRequest  # noqa: Y015
+
+@_typing.final
+class ListQuestionsResponse(_message.Message):
+    """Matching questions."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUESTIONS_FIELD_NUMBER: _builtins.int
+    IS_TRUNCATED_FIELD_NUMBER: _builtins.int
+    SILENT_SHARDS_FIELD_NUMBER: _builtins.int
+    RANGES_FIELD_NUMBER: _builtins.int
+    is_truncated: _builtins.bool
+    """More questions may match."""
+    @_builtins.property
+    def questions(self) -> _containers.RepeatedCompositeFieldContainer[Global___OpenQuestion]:
+        """Newest first."""
+
+    @_builtins.property
+    def silent_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The shards that did not answer. Their questions are missing from the list."""
+
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___HashRange]:
+        """With `is_routed`: the shards that this answer covers."""
+
+    def __init__(
+        self,
+        *,
+        questions: _abc.Iterable[Global___OpenQuestion] | None = ...,
+        is_truncated: _builtins.bool = ...,
+        silent_shards: _abc.Iterable[_builtins.int] | None = ...,
+        ranges: _abc.Iterable[Global___HashRange] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_truncated", b"is_truncated", "questions", b"questions", "ranges", b"ranges", "silent_shards", b"silent_shards"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListQuestionsResponse: _TypeAlias = ListQuestionsResponse  # noqa: Y015
 
 @_typing.final
 class ListResidentsRequest(_message.Message):

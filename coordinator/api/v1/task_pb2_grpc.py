@@ -87,6 +87,11 @@ class TaskServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskResponse.FromString,
                 _registered_method=True)
+        self.ListQuestions = channel.unary_unary(
+                '/coordinator.v1.TaskService/ListQuestions',
+                request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListQuestionsRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListQuestionsResponse.FromString,
+                _registered_method=True)
         self.ListTasks = channel.unary_unary(
                 '/coordinator.v1.TaskService/ListTasks',
                 request_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListTasksRequest.SerializeToString,
@@ -255,6 +260,13 @@ class TaskServiceServicer:
 
     def SignalTask(self, request, context):
         """Durably buffers a signal for a task. Fails with TaskFinished or TooManySignals.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListQuestions(self, request, context):
+        """Lists the open questions that the caller may answer. To answer one, send a signal with `answers`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -441,6 +453,11 @@ def add_TaskServiceServicer_to_server(servicer, server):
                     servicer.SignalTask,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskResponse.SerializeToString,
+            ),
+            'ListQuestions': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListQuestions,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListQuestionsRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_task__pb2.ListQuestionsResponse.SerializeToString,
             ),
             'ListTasks': grpc.unary_unary_rpc_method_handler(
                     servicer.ListTasks,
@@ -789,6 +806,33 @@ class TaskService:
             '/coordinator.v1.TaskService/SignalTask',
             coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_task__pb2.SignalTaskResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListQuestions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.v1.TaskService/ListQuestions',
+            coordinator_dot_api_dot_v1_dot_task__pb2.ListQuestionsRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_task__pb2.ListQuestionsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -63,6 +63,8 @@ class TaskServiceStub:
     """
     SignalTask: _grpc.UnaryUnaryMultiCallable[_task_pb2.SignalTaskRequest, _task_pb2.SignalTaskResponse]
     """Durably buffers a signal for a task. Fails with TaskFinished or TooManySignals."""
+    ListQuestions: _grpc.UnaryUnaryMultiCallable[_task_pb2.ListQuestionsRequest, _task_pb2.ListQuestionsResponse]
+    """Lists the open questions that the caller may answer. To answer one, send a signal with `answers`."""
     ListTasks: _grpc.UnaryUnaryMultiCallable[_task_pb2.ListTasksRequest, _task_pb2.ListTasksResponse]
     """Lists tasks without their payloads, errors and logs."""
     ResolveDeadLetters: _grpc.UnaryUnaryMultiCallable[_task_pb2.ResolveDeadLettersRequest, _task_pb2.ResolveDeadLettersResponse]
@@ -139,6 +141,8 @@ class TaskServiceAsyncStub(TaskServiceStub):
     """
     SignalTask: _aio.UnaryUnaryMultiCallable[_task_pb2.SignalTaskRequest, _task_pb2.SignalTaskResponse]  # type: ignore[assignment]
     """Durably buffers a signal for a task. Fails with TaskFinished or TooManySignals."""
+    ListQuestions: _aio.UnaryUnaryMultiCallable[_task_pb2.ListQuestionsRequest, _task_pb2.ListQuestionsResponse]  # type: ignore[assignment]
+    """Lists the open questions that the caller may answer. To answer one, send a signal with `answers`."""
     ListTasks: _aio.UnaryUnaryMultiCallable[_task_pb2.ListTasksRequest, _task_pb2.ListTasksResponse]  # type: ignore[assignment]
     """Lists tasks without their payloads, errors and logs."""
     ResolveDeadLetters: _aio.UnaryUnaryMultiCallable[_task_pb2.ResolveDeadLettersRequest, _task_pb2.ResolveDeadLettersResponse]  # type: ignore[assignment]
@@ -266,6 +270,14 @@ class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_task_pb2.SignalTaskResponse, _abc.Awaitable[_task_pb2.SignalTaskResponse]]:
         """Durably buffers a signal for a task. Fails with TaskFinished or TooManySignals."""
+
+    @_abc_1.abstractmethod
+    def ListQuestions(
+        self,
+        request: _task_pb2.ListQuestionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_task_pb2.ListQuestionsResponse, _abc.Awaitable[_task_pb2.ListQuestionsResponse]]:
+        """Lists the open questions that the caller may answer. To answer one, send a signal with `answers`."""
 
     @_abc_1.abstractmethod
     def ListTasks(

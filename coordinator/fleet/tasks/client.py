@@ -33,6 +33,7 @@ from coordinator.fleet.tasks import model, router
 from coordinator.fleet.tasks.arguments import arguments_to_json
 from coordinator.fleet.tasks.functions import Decode, TaskFunction, check_arguments, result_decoder, task_name
 from coordinator.fleet.tasks.history import LogLine, OutputDecoder, Overview, Step
+from coordinator.fleet.tasks.questions import check_question_limit
 from coordinator.fleet.tasks.summary import PoolSummary, QueueSummary, summarize_pools, summarize_queues
 from coordinator.fleet.tasks.unset_fields import load_with_unset
 from coordinator.fleet.tasks.waits import new_signal
@@ -398,6 +399,58 @@ class AsyncTasksClient(Namespace):
             router.check_complete(page.silent_shards, "tasks")
         return from_proto(records.ListTasksResponse, page)
 
+    async def questions(
+        self,
+        *,
+        staff_only: bool = False,
+        name: TaskFunction | str = "",
+        user: str = "",
+        limit: int = model.LIST_TASKS_DEFAULT,
+        allow_partial: bool = False,
+    ) -> records.ListQuestionsResponse:
+        """List the open questions that this client may answer, newest first.
+
+        Args:
+            staff_only: Leave out those that a task's user may answer.
+            name: Only those of this task, given by its function or name.
+            user: Only those of this user's tasks.
+            limit: The most questions to return, up to 1,000.
+            allow_partial: Return what the other shards have if some do not answer. `silent_shards` names those.
+
+        Raises:
+            InvalidRequest: The limit is invalid.
+            Unreachable: Some shards did not answer in time.
+
+        Examples:
+            ```python
+            for question in (await cluster.tasks.questions(staff_only=True)).questions:
+                print(question.id, question.prompt)
+            ```
+        """
+        check_question_limit(limit)
+        request = task_pb2.ListQuestionsRequest(staff_only=staff_only, name=task_name(name), user=user, limit=limit)
+        page = await self._router.list_questions(request, needs_all=not allow_partial)
+        if not allow_partial:
+            router.check_complete(page.silent_shards, "questions")
+        return from_proto(records.ListQuestionsResponse, page)
+
+    async def answer(self, question_id: str, value: Any, *, signal: str = "") -> None:
+        """Answer an open question, and return once that is durable. The answer counts for no other question.
+
+        Args:
+            question_id: The question's id, from `questions` or from a task's `open_questions`.
+            value: What the handler's wait returns, such as True.
+            signal: The choice, if the question has several `signals`.
+
+        Raises:
+            Refused: The question has another answer, or has timed out.
+            TaskFinished: Its task has finished.
+            Forbidden: This client may not answer it.
+            InvalidRequest: The id is invalid, or the answer does not fit. The question stays open.
+            IndefiniteError: It may have been accepted. Sending the same answer again is safe.
+        """
+        await self._router.answer(question_id, value, signal)
+
     async def keep_replies(self, ids: Sequence[str] = (), *, difference: str = "") -> int:
         """Resume tasks that a changed model call or question has paused, with their recorded replies. Return how many.
 
@@ -454,6 +507,8 @@ class TasksClient(BlockingNamespace[AsyncTasksClient]):
     _ASYNC = AsyncTasksClient
 
     list = blocking(AsyncTasksClient.list)
+    questions = blocking(AsyncTasksClient.questions)
+    answer = blocking(AsyncTasksClient.answer)
     keep_replies = blocking(AsyncTasksClient.keep_replies)
     catalog = blocking(AsyncTasksClient.catalog)
     undefine = blocking(AsyncTasksClient.undefine)

@@ -41,6 +41,7 @@ BATCH_TASKS_MAX = 1_000
 BATCH_BYTES = 2 << 20
 """The size at which a batch for one gRPC message is full. With its last item, it stays far below gRPC's 16 MiB."""
 LIST_TASKS_DEFAULT = 100
+QUESTIONS_LISTED_MAX = 1000
 LIST_TASKS_MAX = 10_000
 LIST_RESIDENTS_MAX = 1_000
 RESIDENT_CURSOR_SEPARATOR = "/"

@@ -21,6 +21,7 @@ ROLES = {
     _TASKS + "FollowTasks": _CALLERS,
     _TASKS + "CancelTask": _CALLERS,
     _TASKS + "SignalTask": _CALLERS,
+    _TASKS + "ListQuestions": _CALLERS,
     _TASKS + "ListThreads": _CALLERS,
     _TASKS + "ReadThread": _CALLERS,
     _TASKS + "SearchThreads": _CALLERS,

@@ -44,6 +44,7 @@ from coordinator.features.blobs.reference import split_reference
 from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.fleet.tasks import catalog_cache, history, model
 from coordinator.fleet.tasks.following import UNREAD_BYTES_MAX, FollowStream, Subscription
+from coordinator.fleet.tasks.questions import answer_to, asking_task_id
 from coordinator.fleet.tasks.throttle import TurnKind
 from coordinator.fleet.tasks.turn_gate import Hold, Passage, TurnGate
 
@@ -517,6 +518,11 @@ class TaskRouter:
         """Buffer a signal for a task. Raises TaskNotFound, TaskFinished or TooManySignals."""
         await self.call(task_id, "SignalTask", task_pb2.SignalTaskRequest(id=task_id, signal=signal))
 
+    async def answer(self, question_id: str, value: object, signal: str = "") -> None:
+        """Answer an open question. Raises Refused if it is no longer open, and the errors of `signal`."""
+        task = await self.get(asking_task_id(question_id))
+        await self.signal(task.id, answer_to(task, question_id, value, signal))
+
     async def wait(
         self, task_id: str, on_waiting: Callable[[str], object] = lambda _: None, *, outage_s_max: float | None = None
     ) -> TaskInfo:
@@ -605,6 +611,17 @@ class TaskRouter:
         limit = request.limit or model.LIST_TASKS_DEFAULT
         is_truncated = len(tasks) > limit or any(page.is_truncated for page in pages)
         return task_pb2.ListTasksResponse(tasks=tasks[:limit], is_truncated=is_truncated, silent_shards=silent)
+
+    async def list_questions(
+        self, request: task_pb2.ListQuestionsRequest, *, needs_all: bool = False
+    ) -> task_pb2.ListQuestionsResponse:
+        """Return the newest questions that the caller may answer, and the shards that did not answer."""
+        pages, silent = await self._list("ListQuestions", request, needs_all=needs_all)
+        by_id = {each.id: each for page in pages for each in page.questions}
+        found = sorted(by_id.values(), key=lambda each: -each.asked_unix_ms)
+        limit = request.limit or model.LIST_TASKS_DEFAULT
+        is_truncated = len(found) > limit or any(page.is_truncated for page in pages)
+        return task_pb2.ListQuestionsResponse(questions=found[:limit], is_truncated=is_truncated, silent_shards=silent)
 
     async def list_residents(
         self, request: task_pb2.ListResidentsRequest, *, needs_all: bool = False

@@ -63,7 +63,16 @@ def admits(names: Collection[str], rules: Collection[str], name: str, sender: st
     """Return whether a wait accepts a signal's name and sender. Without `sender_rules`, any sender but USER passes."""
     if name not in names:
         return False
-    listed = {rule[len(name) + 1 :] for rule in rules if rule.startswith(f"{name} ")}
+    return admits_sender(listed_senders(rules, name), sender)
+
+
+def listed_senders(rules: Iterable[str], name: str) -> list[str]:
+    """Return the senders that `sender_rules` has listed for a signal."""
+    return [rule[len(name) + 1 :] for rule in rules if rule.startswith(f"{name} ")]
+
+
+def admits_sender(listed: Collection[str], sender: str) -> bool:
+    """Return whether a wait that lists these senders, or none, accepts a sender."""
     return sender in listed or USER in listed or (not listed and sender != USER)
 
 

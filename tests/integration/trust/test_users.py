@@ -223,7 +223,7 @@ async def test_a_gateway_has_no_authority_of_its_own(cluster: LocalCluster, serv
             name: {"id": task_id} for name in ("GetTask", "CancelTask", "SignalTask", "ReadJournal")
         }
         for method, fields in (
-            calls | {"ResolveDeadLetters": {"ids": [task_id]}, "ListTasks": {}, "GetPoolStats": {}}
+            calls | {"ResolveDeadLetters": {"ids": [task_id]}, "ListTasks": {}, "ListQuestions": {}, "GetPoolStats": {}}
         ).items():
             for is_routed in (False, True):
                 with pytest.raises(grpc.aio.AioRpcError, match="PERMISSION_DENIED"):

@@ -19,9 +19,11 @@ from tests.sim.tasks.scripts import ERASED, USERS, Script, Scripts
 from tests.sim.tasks.shards import Rows
 from worker_agent.cluster.state import writes
 from worker_agent.tasks.executor.owners.holder import Held
+from worker_agent.tasks.owner import questions
 from worker_agent.tasks.owner.lifecycle import CANCELLED, EXPIRED, FAILED, FORWARDED, RUNNING, SUCCEEDED
 from worker_agent.tasks.owner.store import rows
 from worker_agent.tasks.owner.store.journal import decode_batch
+from worker_agent.tasks.owner.store.question_index import ASKS_USER
 
 
 def visible(entries: Iterable[tuple[str, str]]) -> dict[int, str]:
@@ -155,7 +157,10 @@ class Oracle:
                 for prefix in (rows.LIVE, rows.TASK)
             )
             assert len({row.task.id for row in live + resting}) == len(live + resting), "a task has two rows"
-            assert sorted(map(rows.index_key, resting)) == self.rows.keys(user, 1 << 30, rows.INDEX), "a wrong index"
+            entries = [*map(rows.index_key, resting)]
+            asking = [row.task for row in live + resting if questions.unanswered(row.task)]
+            entries += [f"{ASKS_USER}{task.sequence:014x}/{rows.token_of(task.id)}" for task in asking]
+            assert sorted(entries) == self.rows.keys(user, 1 << 30, rows.INDEX), "a wrong index"
             timers = [(row.timer_unix_ms, rows.token_of(row.task.id)) for row in live + resting if row.timer_unix_ms]
             stored = [key.removeprefix(TIMER_PREFIX) for key in self.rows.keys(user, 1 << 30, TIMER_PREFIX)]
             assert sorted(timers) == sorted((int(key[:14]), key[-24:]) for key in stored if key[15] == "t"), (

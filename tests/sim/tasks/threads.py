@@ -176,7 +176,7 @@ class ThreadHandler(Handler):
 
     async def _ask(self, key: str) -> None:
         if "asked" not in self._journal:
-            await self._store("asked", *APPROVAL.opened(started_ms=0))
+            await self._store("asked", *APPROVAL.opened(started_ms=0, until_ms=0))
         signals = await self._wait("committed", await self._commit(key, 3), ["go"], [])
         if signals and "paid" not in self._journal:
             await self._store("paid")

@@ -18,6 +18,12 @@ class Address(BaseModel):
     street: str | None = None
 
 
+@app.task
+async def refund(ctx: Context, senders: list[str] | None = None) -> list[bool | None]:
+    """Ask staff three times."""
+    return [await ctx.wait_for("ok", senders=senders, prompt=f"Refund {cents}?") for cents in (1, 2, 3)]
+
+
 @app.task(serial=True)
 async def chat(ctx: Context, message: str) -> int:
     """Echo the words, and return the number of messages from this user."""

@@ -43,6 +43,8 @@ def openapi_document(catalog: Catalog, scope: Scope, webhook_paths: Sequence[str
             schema.LogPage,
             schema.UserToken,
             schema.SignalAccepted,
+            schema.QuestionList,
+            schema.AnswerAccepted,
             schema.BlobPage,
             schema.SecretList,
             schema.PostedMessage,
@@ -78,7 +80,7 @@ def openapi_document(catalog: Catalog, scope: Scope, webhook_paths: Sequence[str
         operation["responses"]["202"] = _response(schema.Accepted)
         paths[f"/v1/tasks/{name}"] = {"post": operation}
     paths |= _chat_paths() | _thread_paths() | {path: _webhook_path(path) for path in webhook_paths}
-    paths |= _front_end_paths() | (_secret_paths() if scope.tasks is None else {})
+    paths |= _question_paths() | _front_end_paths() | (_secret_paths() if scope.tasks is None else {})
     return {
         "openapi": "3.1.0",
         "info": {"title": "Fleet Coordinator tasks", "version": __version__},
@@ -124,6 +126,23 @@ def _common_paths() -> Json:
         "/v1/tasks/{id}/logs": {"get": _operation("get_task_logs", "Get a page of its log.", page, lines)},
         "/v1/tasks/{id}/events": {"get": _operation("stream_task", "Stream its output.", [task_id, resume], events)},
     }
+
+
+def _question_paths() -> Json:
+    listing = _operation(
+        "list_questions",
+        "List the open questions that the token may answer.",
+        _query(schema.QuestionQuery),
+        _response(schema.QuestionList),
+    )
+    answer = _operation(
+        "answer_question",
+        "Answer an open question. The body is the answer, such as `true`.",
+        [_in_path("id"), *_query(schema.AnswerQuery)],
+        _response(schema.AnswerAccepted),
+    )
+    answer["requestBody"] = {"required": True, "content": _content({})}
+    return {"/v1/questions": {"get": listing}, "/v1/questions/{id}/answer": {"post": answer}}
 
 
 def _chat_paths() -> Json:

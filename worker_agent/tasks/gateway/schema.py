@@ -100,6 +100,21 @@ class ListQuery(Query):
     limit: int = Field(model.LIST_TASKS_DEFAULT, ge=1, le=1_000)
 
 
+class QuestionQuery(Query):
+    """The filters of a list of open questions."""
+
+    staff_only: bool = Field(False, description="Leave out those that a task's user may answer.")
+    name: str = Field("", description="Only those of this task.")
+    user: str = ""
+    limit: int = Field(model.LIST_TASKS_DEFAULT, ge=1, le=model.QUESTIONS_LISTED_MAX)
+
+
+class AnswerQuery(Query):
+    """The options of an answer."""
+
+    signal: str = Field("", description="The choice, if the question has several `signals`.")
+
+
 class UserQuery(Query):
     """The user of a call about schedules or threads."""
 
@@ -291,6 +306,51 @@ class SignalAccepted:
 
 
 @dataclass(frozen=True)
+class AnswerAccepted:
+    """The answer is durable."""
+
+    id: str
+
+
+@dataclass(frozen=True)
+class Question:
+    """An open question. `answer_schema` is the JSON Schema of its answer, or null for any."""
+
+    id: str
+    prompt: str
+    task_id: str
+    task_name: str
+    user: str
+    is_for_staff: bool
+    signals: list[str]
+    answer_schema: Any
+    asked_unix_ms: int
+
+    @classmethod
+    def from_proto(cls, question: task_pb2.OpenQuestion) -> Self:
+        """Convert an open question."""
+        return cls(
+            id=question.id,
+            prompt=question.prompt,
+            task_id=question.task_id,
+            task_name=question.task_name,
+            user=question.user,
+            is_for_staff=question.is_for_staff,
+            signals=list(question.signals),
+            answer_schema=decode_value(question.expects.schema or "null"),
+            asked_unix_ms=question.asked_unix_ms,
+        )
+
+
+@dataclass(frozen=True)
+class QuestionList:
+    """The newest open questions that the token may answer."""
+
+    questions: list[Question]
+    is_truncated: bool
+
+
+@dataclass(frozen=True)
 class UserToken:
     """A bearer token for one user."""
 
@@ -332,6 +392,7 @@ class Task:
     error_code: str
     waiting_reason: str
     awaited_signals: list[str]
+    open_questions: list[Question]
     name: str
     user: str
     pool: str
@@ -354,6 +415,7 @@ class Task:
             error_code=model.user_error(task)[0],
             waiting_reason=task.waiting_reason,
             awaited_signals=list(task.wait.signals),
+            open_questions=[Question.from_proto(each) for each in task.open_questions],
             name=task.name,
             user=task.user,
             pool=task.pool,

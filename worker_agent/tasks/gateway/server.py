@@ -37,6 +37,7 @@ from worker_agent.tasks.gateway.discovery import announce_issuer
 from worker_agent.tasks.gateway.front_ends.routes import FrontEndRoutes
 from worker_agent.tasks.gateway.mcp.routes import McpRoutes
 from worker_agent.tasks.gateway.named_blobs import BlobRoutes
+from worker_agent.tasks.gateway.questions import QuestionRoutes
 from worker_agent.tasks.gateway.responses import UNSERVED, json_response, report_errors
 from worker_agent.tasks.gateway.routes import TaskRoutes
 from worker_agent.tasks.gateway.schedules import ScheduleRoutes
@@ -93,6 +94,7 @@ class Gateway:
         count_usage(application)
         application.add_routes([web.get("/health", self._handle_health), *self._routes.table()])
         application.add_routes(ScheduleRoutes(self._routes, cluster.schedules).table())
+        application.add_routes(QuestionRoutes(self._routes).table())
         application.add_routes(BlobRoutes(self._routes).table())
         threads = ThreadRoutes(self._routes)
         application.add_routes([*threads.table(), *FrontEndRoutes(self._routes, threads).table()])

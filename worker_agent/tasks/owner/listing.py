@@ -1,4 +1,4 @@
-"""List the newest tasks of several owners that match some filters. No I/O.
+"""List the newest tasks or open questions of several owners that match some filters. No I/O.
 
 The tasks in memory and each index of each shard are *sources*, which are merged by sequence number. So a short listing
 reads few rows, however many users there are. A listing for one user reads the indexes of that tenant instead.
@@ -12,20 +12,32 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.api.v1.task_pb2 import ListTasksRequest, ListTasksResponse, Task, TaskInfo, TaskState
+from coordinator.api.v1.task_pb2 import (
+    ListQuestionsRequest,
+    ListQuestionsResponse,
+    ListTasksRequest,
+    ListTasksResponse,
+    OpenQuestion,
+    Task,
+    TaskInfo,
+    TaskState,
+)
 from coordinator.common.model.clock import check_period
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.keys import key_hash
 from coordinator.common.model.scope import Scope
 from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.questions import check_question_limit
 from worker_agent.cluster.storage.key_index import IndexedKey
 from worker_agent.tasks.dispatcher.entries import Phase
-from worker_agent.tasks.owner import lifecycle, views
+from worker_agent.tasks.owner import lifecycle, questions, views
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.store import indexes, sequences
 from worker_agent.tasks.owner.store.indexes import INDEXED_STATES, Index
 from worker_agent.tasks.owner.store.live import LiveTask
-from worker_agent.tasks.owner.store.rows import INDEX, token_of
+from worker_agent.tasks.owner.store.question_index import ASKS_STAFF, ASKS_USER
+from worker_agent.tasks.owner.store.rows import INDEX, PAGE_BYTES, token_of
+from worker_agent.tasks.owner.store.tenant import Tenant
 
 SLICE_BYTES = 256 << 10
 """How many bytes a listing reads between yields. Each task counts as its row's size plus `STEP_BYTES`."""
@@ -136,6 +148,45 @@ def list_tasks(
     page.is_truncated |= len(found) > limit
 
 
+def list_questions(
+    owners: list[Owner], request: ListQuestionsRequest, *, scope: Scope, sender: str, page: ListQuestionsResponse
+) -> Iterator[None]:
+    """Add the open questions of the newest tasks that `sender` may answer to a page. Works like `list_tasks`."""
+    limit = request.limit or model.LIST_TASKS_DEFAULT
+    check_question_limit(limit)
+    wanted = _Filter(ListTasksRequest(name=request.name, user=request.user), scope)
+    prefixes = [ASKS_STAFF] if request.staff_only else [ASKS_STAFF, ASKS_USER]
+    sources = [source for owner in owners for prefix in prefixes for source in _asking(owner, prefix, wanted)]
+
+    found: dict[str, OpenQuestion] = {}  # By id, because a task can be in two sources.
+    found_bytes = 0
+    spent_bytes = 0
+    for searched, candidate in enumerate(heapq.merge(*sources, key=_BY_SEQUENCE, reverse=True)):
+        if len(found) > limit or searched > model.LIST_TASKS_MAX or found_bytes > PAGE_BYTES:
+            page.is_truncated = True
+            break
+        row = _read_row(candidate)
+        if row and wanted.matches_names(row.task) and (tenant := candidate.owner.tenants.find(candidate.tenant_name)):
+            for question in candidate.owner.queries.describe_questions(tenant, row.task, row.task.id):
+                if questions.may_answer(question, sender) and (question.is_for_staff or not request.staff_only):
+                    found[question.id] = question
+                    found_bytes += question.ByteSize()
+        spent_bytes += STEP_BYTES + (row.ByteSize() if row else 0)
+        if spent_bytes >= SLICE_BYTES:
+            spent_bytes = 0
+            yield
+    page.questions.extend(list(found.values())[:limit])
+    page.is_truncated |= len(found) > limit
+
+
+def _asking(owner: Owner, prefix: str, wanted: _Filter) -> list[Iterable[_Candidate]]:
+    """Return the sources of one index of questions."""
+    if wanted.user:
+        tenant = _find_tenant(owner, wanted.user)
+        return [_read_tenant(owner, tenant, prefix=prefix, wanted=wanted)] if tenant else []
+    return _shard_sources(owner, (prefix,), wanted)
+
+
 def _read_row(candidate: _Candidate) -> TaskRow | None:
     tenant = candidate.owner.tenants.peek(candidate.tenant_name)
     return candidate.owner.table.row(tenant, tenant.task_id(candidate.token)) if tenant else None
@@ -154,21 +205,30 @@ def _newest_in_memory(owners: list[Owner], wanted: _Filter, count: int) -> list[
 
 
 def _index_sources(owner: Owner, wanted: _Filter) -> list[Iterable[_Candidate]]:
-    if wanted.user:
-        return [_read_tenant(owner, wanted.user, index=index, wanted=wanted) for index in wanted.indexes]
-    prefixes = tuple(map(indexes.prefix_of, wanted.indexes))
+    if not wanted.user:
+        return _shard_sources(owner, tuple(map(indexes.prefix_of, wanted.indexes)), wanted)
+    tenant = _find_tenant(owner, wanted.user)
+    if tenant is None:
+        return []
+    used = [index for index in wanted.indexes if indexes.may_have_tasks(tenant, index)]
+    return [_read_tenant(owner, tenant, prefix=indexes.prefix_of(index), wanted=wanted) for index in used]
+
+
+def _shard_sources(owner: Owner, prefixes: tuple[str, ...], wanted: _Filter) -> list[Iterable[_Candidate]]:
     unsaved = [_candidate(owner, each) for each in owner.tenants.unsaved_keys(INDEX) if each.key.startswith(prefixes)]
     unsaved = [each for each in unsaved if wanted.first_sequence <= each.sequence <= wanted.last_sequence]
     unsaved.sort(key=_BY_SEQUENCE, reverse=True)
     return [unsaved, *(_read_shard(owner, prefix, wanted) for prefix in prefixes)]
 
 
-def _read_tenant(owner: Owner, user: str, *, index: Index, wanted: _Filter) -> Iterator[_Candidate]:
+def _find_tenant(owner: Owner, user: str) -> Tenant | None:
     is_here = owner.first_hash <= key_hash(user) <= owner.last_hash
-    tenant = owner.tenants.find(user) if is_here else None
-    if tenant and indexes.may_have_tasks(tenant, index):
-        for entry in indexes.newest_first(tenant, index, first=wanted.first_sequence, last=wanted.last_sequence):
-            yield _Candidate(sequence=entry.sequence, owner=owner, tenant_name=user, token=token_of(entry.task_id))
+    return owner.tenants.find(user) if is_here else None
+
+
+def _read_tenant(owner: Owner, tenant: Tenant, *, prefix: str, wanted: _Filter) -> Iterator[_Candidate]:
+    for entry in indexes.newest_first(tenant, prefix, first=wanted.first_sequence, last=wanted.last_sequence):
+        yield _Candidate(sequence=entry.sequence, owner=owner, tenant_name=tenant.name, token=token_of(entry.task_id))
 
 
 def _read_shard(owner: Owner, prefix: str, wanted: _Filter) -> Iterator[_Candidate]:

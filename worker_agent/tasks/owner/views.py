@@ -176,6 +176,7 @@ def for_user(task: TaskInfo) -> TaskInfo:
         waiting_reason=task.waiting_summary,
         waiting_summary=task.waiting_summary,
         questions=task.questions,
+        open_questions=[each for each in task.open_questions if not each.is_for_staff],
         sequence=task.sequence,
         submitted_unix_ms=task.submitted_unix_ms,
         started_unix_ms=task.started_unix_ms,

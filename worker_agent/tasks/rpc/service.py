@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Sized
-from contextlib import aclosing, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -172,7 +172,9 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
 
         def describe(owner: Owner, tenant: Tenant, row: TaskRow) -> task_pb2.TaskInfo:
             stage = row if request.is_stage else owner.table.current(tenant, row)
-            return views.publish(owner.queries.describe(tenant, stage, request.id))
+            info = views.publish(owner.queries.describe(tenant, stage, request.id))
+            info.open_questions.extend(owner.queries.describe_questions(tenant, stage.task, request.id))
+            return info
 
         task = await self._with_task(caller, request.id, describe)
         if request.adds_descendants:
@@ -276,7 +278,8 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
     async def ListTasks(self, request: task_pb2.ListTasksRequest, context: Context) -> task_pb2.ListTasksResponse:
         caller = await self._caller(request, context, "ListTasks")
         if request.is_routed:
-            page = await self._list_here(request, caller)
+            async with self._listing_for(caller, request.user) as owners:
+                page = await self._list(owners, request, caller)
         else:
             page = await self._router.list_tasks(request)
         if caller.is_reader:
@@ -284,15 +287,32 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
                 task.CopyFrom(for_reader(task))
         return page
 
-    async def _list_here(self, request: task_pb2.ListTasksRequest, caller: Caller) -> task_pb2.ListTasksResponse:
-        if caller.scope.user in (None, request.user):  # A user learns nothing about another.
-            await check_user_access(self._owners, caller, request.user)
-        owners = await self._owners_of(request.user)
+    @asynccontextmanager
+    async def _listing_for(self, caller: Caller, user: str) -> AsyncGenerator[list[Owner]]:
+        """Admit a caller's listing for one user, or for all, and yield the owners to read."""
+        if caller.scope.user in (None, user):  # A user learns nothing about another.
+            await check_user_access(self._owners, caller, user)
+        owners = await self._owners_of(user)
         if caller.scope.user is None:
-            return await self._list(owners, request, caller)
+            yield owners
+            return
         # A listing can read thousands of records, so one user gets one at a time.
         async with self._listing.setdefault(caller.scope.user, asyncio.Lock()):
-            return await self._list(owners, request, caller)
+            yield owners
+
+    async def ListQuestions(
+        self, request: task_pb2.ListQuestionsRequest, context: Context
+    ) -> task_pb2.ListQuestionsResponse:
+        caller = await self._caller(request, context, "ListQuestions")
+        if caller.kind != "shard worker" or not request.sender:  # A worker that passes a call on has named its caller.
+            request.sender = caller.sender
+        if not request.is_routed:
+            return await self._router.list_questions(request)
+        async with self._listing_for(caller, request.user) as owners:
+            page = task_pb2.ListQuestionsResponse(ranges=ranges_of(owners))
+            steps = listing.list_questions(owners, request, scope=caller.scope, sender=request.sender, page=page)
+            await self._fill_page(owners, steps, lambda: [each.task_id for each in page.questions])
+        return page
 
     async def _owners_of(self, user: str) -> list[Owner]:
         """Return the owner of a user's shard, or all owners on this worker if `user` is empty."""

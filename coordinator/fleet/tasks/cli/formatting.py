@@ -102,11 +102,28 @@ def task_text(task: records.TaskInfo, overview: Overview) -> str:
     steps = [line for step in overview.steps for line in step_lines(step, step.result)]
     if overview.has_more_steps:
         steps.append(f"[only the first {len(overview.steps)} steps; see `clusterctl tasks steps {task.id}`]")
-    sections = [summary, join_lines("steps", *(f"  {step}" for step in steps))] if steps else [summary]
+    sections = [summary, *map(question_text, task.open_questions)]
+    if steps:
+        sections.append(join_lines("steps", *(f"  {step}" for step in steps)))
     sections += [
         _attempt_text(each, overview.log(task.pipeline.stage, each.number, each.error)) for each in task.attempts
     ]
     return join_sections(*sections)
+
+
+def question_text(question: records.OpenQuestion, *, with_task: bool = False) -> str:
+    """Format an open question with its whole prompt, which is indented so that it cannot pass for another field."""
+    audience = "staff" if question.is_for_staff else "the user"
+    pairs = [
+        ("question", question.id),
+        ("task", question.task_name if with_task else ""),
+        ("user", question.user if with_task else ""),
+        ("asked", local_time(question.asked_unix_ms)),
+        ("for", ", ".join(question.senders) or audience),
+        ("signals", " or ".join(question.signals) if len(question.signals) > 1 else ""),
+        ("takes", question.expects.schema),
+    ]
+    return join_lines(facts([pair for pair in pairs if pair[1]]), multiline(question.prompt, prefix="  | "))
 
 
 def difference_facts(difference: records.ReplayDifference) -> list[tuple[str, str]]:

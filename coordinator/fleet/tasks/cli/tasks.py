@@ -16,7 +16,7 @@ from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.model.error_help import help_note
 from coordinator.common.model.errors import CoordinatorError, TaskError
-from coordinator.fleet.tasks.cli import formatting
+from coordinator.fleet.tasks.cli import formatting, questions
 from coordinator.fleet.tasks.cli.options import (
     arguments_option,
     duration_option,
@@ -46,10 +46,14 @@ _follow_option = click.option(
 
 @click.group(cls=Group)
 def tasks() -> None:
-    """Submit, inspect, signal and cancel tasks.
+    """Submit, inspect, answer and cancel tasks.
 
     To run a failed task again, use `clusterctl queues redrive ID`.
     """
+
+
+tasks.add_command(questions.questions)
+tasks.add_command(questions.answer)
 
 
 @tasks.command()
@@ -197,7 +201,7 @@ def list_tasks(session: Session, /, queue: str | None, **filters: Any) -> None:
 @click.argument("task_id", metavar="ID")
 @pass_session
 def show(session: Session, task_id: str) -> None:
-    """Show a task, its steps and attempts, and why it is waiting.
+    """Show a task, its open questions, steps and attempts, and why it is waiting.
 
     Shows the first steps and the end of each attempt's log, shortened. `tasks steps` and `tasks logs` have the rest.
 
@@ -319,11 +323,11 @@ def signal(session: Session, task_id: str, name: str, value: str, idempotency_ke
     """Send a value to a task's `ctx.wait_for(NAME)`.
 
     The value defaults to true. It is kept if the task is not waiting yet. `tasks show` says what a task waits for.
-    A wait with a prompt takes only true or false, unless it asks for another type.
+    For a wait with a prompt, use `tasks answer`, because a late signal goes to the next wait for its name.
 
     \b
     Examples:
-      clusterctl tasks signal "$id" approval
+      clusterctl tasks signal "$id" paid
       clusterctl tasks signal "$id" reply '{"text":"Friday"}' --idempotency-key mail-17
     """
     session.client(TasksClient).handle(task_id).signal(name, parse_value(value), idempotency_key=idempotency_key)

@@ -52,9 +52,9 @@ class WaitEnd(NamedTuple):
 
 
 class Approvals(Protocol):
-    """Builds the events that are added to the task's thread when a wait for an answer begins and ends."""
+    """Builds the events that the task's owner gets when a wait for an answer begins and ends."""
 
-    def opened(self, started_ms: int) -> Sequence[JournalEntry]: ...
+    def opened(self, started_ms: int, until_ms: int) -> Sequence[JournalEntry]: ...
 
     def closed(self, end: WaitEnd | None) -> Sequence[JournalEntry]: ...
 
@@ -156,11 +156,11 @@ class RecordedWaits:
         now_ms = await self._requests.call(Now())
         start.started_ms = now_ms
         start.finished_ms = now_ms
+        period = _Period(started_ms=now_ms, until_ms=until_ms(now_ms))
         if approvals:
-            start.events = approvals.opened(now_ms)
+            start.events = approvals.opened(period.started_ms, period.until_ms)
         if prompt:
             self._questions.record(start.path, prompt)
-        period = _Period(started_ms=now_ms, until_ms=until_ms(now_ms))
         start.value = str(period.until_ms)
         report_journaled_call()
         await self._matcher.end(start)

@@ -87,17 +87,15 @@ class Control:
         wait = attempt.report.wait if attempt else task.wait
         ends_wait = is_awaited(wait, signal)
         if signal.name in wait.signals and not ends_wait:
-            raise Forbidden(
-                f"task {task.id} does not take signal {signal.name!r} from sender {signal.sender!r}; "
-                "its handler says who may answer, with `senders=`"
-            )
+            raise questions.wrong_sender_error(task, signal)
         consumed_ids = attempt.unsaved.consumed if attempt else []
         pending = [each for each in task.signals if each.id not in consumed_ids]
         check_room(task.id, pending, signal, wait)
         self._tenants.check_bytes(tenant, validation.AWAITED_SIGNAL_SHARES if ends_wait else 1)
         question = None
         if signal.answers:
-            question = questions.check_answer(task, signal, open_approval(tenant, task, signal.name))
+            approval_id = open_approval(tenant, task, signal.name)
+            question = questions.check_answer(task, signal, approval_id=approval_id, now_ms=self._clock.wall_ms())
         questions.check_fit(task, signal, wait)
 
         if task.thread:
@@ -110,7 +108,7 @@ class Control:
         if question:
             # Its wait may have ended without the owner's knowledge, and the next wait must not take this answer.
             stored.asked_unix_ms = question.asked_unix_ms
-            task.questions.remove(question)  # It gets no second answer, even once the handler has consumed this one.
+            questions.close(task, question)  # It gets no second answer, even once the handler has consumed this one.
         if attempt:
             attempt.notify(AttemptNotice(signals=[stored]))
             self._table.save(tenant, row)

@@ -8,7 +8,14 @@ from google.protobuf.message import DecodeError
 
 from coordinator.api.v1.dispatch_pb2 import TaskStatus
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.api.v1.task_pb2 import JournalEntry, ReadJournalResponse, Task, TaskQuestion, TaskSubmission
+from coordinator.api.v1.task_pb2 import (
+    JournalEntry,
+    OpenQuestion,
+    ReadJournalResponse,
+    Task,
+    TaskQuestion,
+    TaskSubmission,
+)
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound
 from coordinator.common.model.scope import Scope
 from coordinator.fleet.tasks import model
@@ -92,9 +99,17 @@ class Queries:
         return taker.task if taker else task
 
     def open_questions(self, tenant: Tenant, task: Task) -> list[TaskQuestion]:
-        """Return a task's unanswered questions to its user. A taken message has those of the task that took it."""
+        """Return a task's unanswered questions to its user."""
+        return questions.unanswered(self._asking_task(tenant, task))
+
+    def describe_questions(self, tenant: Tenant, task: Task, task_id: str) -> list[OpenQuestion]:
+        """Return a task's open questions for its user and for staff, with `task_id` as its id."""
+        return questions.describe_open(self._asking_task(tenant, task), task_id, self._context.clock.wall_ms())
+
+    def _asking_task(self, tenant: Tenant, task: Task) -> Task:
+        """Return the task that asks a task's questions: itself, or for a taken message, the task that took it."""
         taker = self._table.row(tenant, task.taker_id) if task.state == lifecycle.TAKEN else None
-        return questions.unanswered(taker.task if taker else task)
+        return taker.task if taker else task
 
     def status_of(self, task_id: str) -> TaskStatus:
         """Return a task's state, and the ids of the tasks that it waits for. A task that is not found has no state."""

@@ -1,6 +1,6 @@
 """List the tasks that are not in memory, by state and submission time. No I/O.
 
-Every `task/` row has exactly one index entry, which is written in the same batch. `TaskRow.index` names the index.
+Every `task/` row has an entry in exactly one of these indexes, which `TaskRow.index` names. Both are written together.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model.options import DAY_S
 from coordinator.fleet.tasks.model import FINAL_STATES, NEVER_MS
 from coordinator.fleet.tasks.notices import OVER_BUDGET
+from coordinator.fleet.tasks.questions import STAFF_QUESTIONS_VERSION
 from worker_agent.tasks.dispatcher.counts import DEAD_EXPIRED, UNADMITTED, RestingKey
 from worker_agent.tasks.owner import lifecycle
 from worker_agent.tasks.owner.store.rows import INDEX, index_key
@@ -108,6 +109,10 @@ class Indexes:
             return Index.FAILED if is_dead else Index.OVER_LIMIT
         return Index.DONE if task.state in FINAL_STATES else Index.WAITING
 
+    def lists_questions(self) -> bool:
+        """Return whether every owner maintains the indexes of question_index.py."""
+        return self._cluster_version() >= STAFF_QUESTIONS_VERSION
+
     def ttl_ms(self, index: str) -> int:
         """Return how long the finished tasks in an index are kept."""
         ttl_s = self._settings.dead_letter_ttl_s if index == Index.FAILED else self._settings.result_ttl_s
@@ -157,9 +162,8 @@ def may_have_tasks(tenant: Tenant, index: Index) -> bool:
     return any(RestingKey.parse(each).kind in _COUNTED_KINDS[index] for each in tenant.totals.counts)
 
 
-def newest_first(tenant: Tenant, index: Index, *, first: int, last: int) -> Iterator[IndexEntry]:
+def newest_first(tenant: Tenant, prefix: str, *, first: int, last: int) -> Iterator[IndexEntry]:
     """Yield the entries of one index whose sequence numbers are from `first` to `last`."""
-    prefix = prefix_of(index)
     before = f"{prefix}{last + 1:014x}"
     while page := tenant.scan_back(prefix, before, _SCAN_ROWS):
         for stored in page:

@@ -6,6 +6,7 @@ written by the module in the second column:
     live/TOKEN                 table      the TaskRow of a task that is queued or running; a new owner loads only these
     task/TOKEN                 table      that of any other task
     index/KIND/SEQUENCE/TOKEN  indexes    lists the task/ rows by submission time; a `Retained` once the task has ended
+    index/asks-WHOM/...        question_index  lists the tasks with open questions in the same way, live or not
     totals                     tenants      the counts and total size of the indexed tasks, except the "done" ones
     log/TOKEN.SEQUENCE/i       journal    a task's arguments, if they are large
     log/.../s/N, o/N and l/N   journal    a JournalBatch of steps, output or lines, whose last entry has index N

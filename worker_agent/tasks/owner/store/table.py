@@ -15,6 +15,7 @@ from coordinator.fleet.tasks import model
 from worker_agent.tasks.dispatcher.counts import DEAD_EXPIRED, DELAYED, UNADMITTED, RestingKey
 from worker_agent.tasks.dispatcher.entries import Source
 from worker_agent.tasks.owner import lifecycle
+from worker_agent.tasks.owner.store import question_index
 from worker_agent.tasks.owner.store.indexes import Index, Indexes
 from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt
 from worker_agent.tasks.owner.store.rows import LIVE, TASK, index_key, token_of
@@ -149,6 +150,9 @@ class TaskTable:
         token = token_of(task.id)
         self.cached_rows[task.id] = row
         self._uncount(tenant, row)
+        has_questions = task.questions or task.staff_questions or row.question_indexes
+        if has_questions and self._indexes.lists_questions():
+            question_index.update(tenant, row)
         size_bytes = row.ByteSize() + row.log_bytes + TASK_OVERHEAD_BYTES
         if task.id not in self.entries:
             self._store_resting(tenant, row, token=token, size_bytes=size_bytes)

@@ -53,6 +53,8 @@ _TURN_FIELDS = {
     ),
     "answer": ("signal", "value", "sender"),
     "question": ("signal", "text", "takes_code", "expects", "unix_ms"),
+    "staff_question": ("signal", "text", "expects", "unix_ms", "senders", "until_unix_ms"),
+    "staff_answer": ("signal",),
     "long_history": ("value",),
 }
 """The types of events that a task may send for its own turn, and the fields that it may set in each."""
@@ -77,7 +79,8 @@ def check_changes(tenant: Tenant, task: Task, changes: Iterable[ThreadChange]) -
             is_valid = change.deletes or change.event.type in _THREAD_FIELDS
         else:
             is_valid = change.event.type in _TURN_FIELDS
-        if not is_valid or not tenant.user:
+        needs_user = change.thread or change.event.type not in questions.STAFF_EVENT_TYPES
+        if not is_valid or (needs_user and not tenant.user):
             raise InvalidRequest("the instance sent an invalid event for a thread")
         if change.event.type == "title":
             model.check_title(change.event.text)
@@ -128,7 +131,7 @@ class ThreadChanges:
                 continue
             if event.type in questions.EVENT_TYPES:
                 questions.apply_event(attempt.task, event, self._clock.wall_ms())
-            if event.type != "question":  # Only the task's row keeps these.
+            if event.type not in ("question", *questions.STAFF_EVENT_TYPES):  # Only the task's row keeps these.
                 self._add_to_turn(attempt, event)
 
     def after_store(self, attempt: OwnerAttempt, changes: Iterable[ThreadChange]) -> None:

@@ -99,6 +99,40 @@ async def test_only_a_typed_reader_sees_which_fields_are_unset(http: Http, clust
     assert json.loads(clusterctl(cluster, f"state get {user} home --raw")) == whole
 
 
+async def test_staff_list_and_answer_questions(http: Http, cluster: LocalCluster) -> None:
+    """HTTP, the CLI and the client each answer one question. The user and other tokens neither see nor answer it."""
+    user = uuid4().hex
+    tasks = cluster.client().tasks
+    handle = tasks.submit("refund", user=user)
+    private = tasks.submit("refund", {"senders": ["token/finance"]}, user=user)
+    await eventually("both tasks ask", lambda: handle.get().open_questions and private.get().open_questions)
+    (first,) = (await call(http, "GET /v1/questions?name=refund&staff_only=true"))["questions"]
+    assert (first["prompt"], first["task_id"], first["answer_schema"]) == ("Refund 1?", handle.id, {"type": "boolean"})
+    assert (await call(http, f"GET /v1/tasks/{handle.id}"))["open_questions"] == [first]
+    await call(http, f"POST /v1/questions/{private.get().open_questions[0].id}/answer", 403, json=True)
+
+    as_user = {"Authorization": "Bearer " + (await call(http, f"POST /v1/tokens?user={user}"))["token"]}
+    answer = f"POST /v1/questions/{first['id']}/answer"
+    assert (await call(http, "GET /v1/questions", headers=as_user))["questions"] == []
+    assert (await call(http, f"GET /v1/tasks/{handle.id}", headers=as_user))["open_questions"] == []
+    await call(http, answer, 403, headers=as_user, json=True)
+    await call(http, answer, 400, json="yes")
+    await call(http, "POST /v1/questions/nonsense/answer", 400, json=True)
+    await call(http, answer, json=True)
+    await eventually("it asks again", lambda: "Refund 2?" in clusterctl(cluster, f"tasks questions --user {user}"))
+    await call(http, answer, json=True)
+    await call(http, answer, 409, json=False)
+
+    shown = clusterctl(cluster, f"tasks show {handle.id}")
+    assert "| Refund 2?" in shown
+    clusterctl(cluster, f"tasks answer {re.search(r'question +(\S+)', shown)[1]} false")
+    await eventually("it asks a third time", lambda: tasks.questions(user=user).questions)
+    (third,) = tasks.questions(user=user).questions
+    tasks.answer(third.id, True)
+    assert handle.result(WAIT_S) == [True, False, True]
+    private.cancel()
+
+
 async def test_a_user_signals_only_their_own_task(http: Http) -> None:
     """A repeated signal counts once, and a refused one not at all."""
     task = "/v1/tasks/" + (await call(http, "POST /v1/tasks/approve?user=ann", 202))["id"]

@@ -295,6 +295,7 @@ def test_role_table_matches_the_rules_for_every_method() -> None:
                 "StreamTask",
                 "CancelTask",
                 "SignalTask",
+                "ListQuestions",
                 "ListThreads",
                 "ReadThread",
                 "SearchThreads",

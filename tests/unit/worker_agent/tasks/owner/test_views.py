@@ -18,7 +18,7 @@ def set_fields(message: Message) -> set[str]:
 def test_every_public_field_is_filled() -> None:
     """A field that is added to the API but not to `publish` would always be empty."""
     info = views.publish(STORED)
-    assert set_fields(info) == set(TaskInfo.DESCRIPTOR.fields_by_name)
+    assert set_fields(info) == set(TaskInfo.DESCRIPTOR.fields_by_name) - {"open_questions"}  # GetTask adds those.
     assert set_fields(info.attempts[0]) == set(AttemptInfo.DESCRIPTOR.fields_by_name)
     assert set_fields(info.wait) == set(WaitInfo.DESCRIPTOR.fields_by_name)
     assert set_fields(info.pipeline) == set(StageInfo.DESCRIPTOR.fields_by_name)
