@@ -23,10 +23,11 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - name: Allow the sandbox in which the tests of Deep Agents run
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      # An adapter refuses a version above its bound. If this job passes, raise the bounds that the diff exceeds.
+      # An adapter refuses a version above its bound. If this job passes, raise the bounds that the diff exceeds,
+      # and TESTED in worker_agent/integrations/openai_agents/trial.py.
       - name: Lift the frameworks' upper bounds, and lock the newest releases
         run: |
-          sed -i -E 's/("(deepagents|langchain-core|langgraph|openai-agents|pydantic-ai-slim)[^"]*,<)[0-9.]+"/\11000"/' pyproject.toml
+          sed -i -E 's/("(deepagents|langchain-core|langgraph|pydantic-ai-slim)[^"]*,<)[0-9.]+"/\11000"/' pyproject.toml
           tools/lock --upgrade
           git diff requirements.lock | grep -E '^[-+][a-z]' || true
       - name: Run the adapters' tests

@@ -50,7 +50,7 @@ def requires_framework(extra: str, feature: str) -> Iterator[None]:
         if untested:
             found = ", ".join(untested.values())
             wanted = " ".join(map(shlex.quote, untested))
-            raise ConfigError([f"{feature} is not tested with {found}; {_pip_advice(wanted)}"])
+            raise ConfigError([f"{feature} is not tested with {found}; {pip_advice(wanted)}"])
         yield
 
 
@@ -84,9 +84,10 @@ def install_advice(extra: str) -> str:
     The command names this Python. The user's `pip` may belong to an environment without the package, where it would
     fetch whatever an index has under our name. The machine is named because a task's error is read on another one.
     """
-    advice = _pip_advice(f"'fleet-coordinator[{extra}]'")
+    advice = pip_advice(f"'fleet-coordinator[{extra}]'")
     return f"on {socket.gethostname()}, {advice}"
 
 
-def _pip_advice(arguments: str) -> str:
+def pip_advice(arguments: str) -> str:
+    """Give the command that installs something into this Python. `arguments` are quoted for a shell."""
     return f"run `pip --python {shlex.quote(sys.executable)} install {arguments}`"

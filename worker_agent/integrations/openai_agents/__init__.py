@@ -2,8 +2,8 @@
 
 The SDK has no hook around a tool call, and copies of the agents would miss those that guardrails and tools run. So
 model.py and tools.py wrap four of its functions: those that pick the `Model`, call a function tool, turn a tool's error
-into text, and see an MCP result. They behave as before outside `run`. They are private, so the extra pins the minor
-version.
+into text, and see an MCP result. They behave as before outside `run`. They are private, so trial.py checks them on an
+untested version. callbacks.py records the app's callbacks that decide what runs next.
 """
 
 from coordinator.common.model.extras import requires_framework
@@ -12,10 +12,17 @@ from worker_agent.integrations.common.approvals import approved_by
 with requires_framework("openai-agents", "the OpenAI Agents SDK integration"):
     import agents  # noqa: F401
 
-from worker_agent.integrations.openai_agents import model, tools
-from worker_agent.integrations.openai_agents.running import StreamedRun, run, run_streamed
-from worker_agent.integrations.openai_agents.session import StateSession
-from worker_agent.integrations.openai_agents.tools import front_end_tools, repeatable, shell_tool, step_options
+    from worker_agent.integrations.openai_agents.trial import trying_version
+
+with trying_version():
+    from worker_agent.integrations.openai_agents import callbacks, model, tools
+    from worker_agent.integrations.openai_agents.running import StreamedRun, run, run_streamed
+    from worker_agent.integrations.openai_agents.session import StateSession
+    from worker_agent.integrations.openai_agents.tools import front_end_tools, repeatable, shell_tool, step_options
+
+    callbacks.install()
+    model.install()
+    tools.install()
 
 __all__ = [
     "StateSession",
@@ -28,6 +35,3 @@ __all__ = [
     "shell_tool",
     "step_options",
 ]
-
-model.install()
-tools.install()

@@ -20,6 +20,7 @@ from worker_agent.integrations.common.approvals import Approver, Denials, Pendin
 from worker_agent.integrations.common.history import Json
 from worker_agent.integrations.common.swaps import SwapCheck
 from worker_agent.integrations.common.transcript import ToolCallTracker
+from worker_agent.integrations.openai_agents import callbacks
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
 from worker_agent.integrations.openai_agents.session import StateSession, results_of, with_files
 from worker_agent.integrations.openai_agents.tracing import guard_uploads
@@ -103,6 +104,7 @@ class StreamedRun:
     async def _events(self, *, stream: bool | None, has_reader: bool) -> AsyncGenerator[agents.StreamEvent]:
         config = self._checked_config()
         guard_uploads()
+        callbacks.install()  # The app may have set a runner of its own since the import.
         current = RunnerCall(self._ctx, config=config, context=self._options.get("context"), has_reader=has_reader)
         items = to_jsonable_python(agents.ItemHelpers.input_to_new_input_list(self._input))
         prompt = digest(items)
@@ -126,6 +128,7 @@ class StreamedRun:
                 options["run_config"] = current.config
                 with setting(current_call, current), setting(steps.is_in_agent_run, True), failing_once():
                     if current.stream is not False or has_reader:
+                        await callbacks.record_loaded_agent(agent)  # `run_streamed` is not async, so it cannot.
                         self._result = current.result = Runner.run_streamed(agent, start, **options)
                     else:
                         self._result = await Runner.run(agent, start, **options)

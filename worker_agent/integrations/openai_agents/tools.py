@@ -29,8 +29,10 @@ from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Json
 from worker_agent.integrations.common.shell import make_shell
 from worker_agent.integrations.common.tool_workspace import tool_workspace
 from worker_agent.integrations.common.transcript import FAILED
+from worker_agent.integrations.openai_agents.callbacks import is_from_skills
 from worker_agent.integrations.openai_agents.mcp_files import restore_files
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
+from worker_agent.integrations.openai_agents.trial import current_trial
 from worker_agent.runtime.llm.outages import find_outage
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.values.payloads import ANY_TYPE, ResultType
@@ -117,6 +119,9 @@ def repeatable[Tool: FunctionTool](tool: Tool) -> Tool:
 
 
 async def _invoke_tool(**call: Any) -> _FunctionToolInvocationResult:
+    trial = current_trial.get()
+    if trial:
+        return _FunctionToolInvocationResult(trial.call_tool(call), False)
     current = current_call.get()
     if current:
         return await _Invocation(current, call).run()
@@ -166,8 +171,10 @@ class _Invocation:
             tool_workspace(ctx) if opens_workspace else nullcontext(),
             steps.tool_call(ctx),
         ):
+            # Reading a skill has no effect, except that it unlocks the skill's scripts for the rest of the run.
+            reads_skill = self._tool.name == "read_skill" and is_from_skills(self._tool)
             # An agent's own calls are steps, and it may stop for an approval.
-            if self._tool._is_agent_tool or hasattr(self._tool, _REPEATABLE):
+            if self._tool._is_agent_tool or hasattr(self._tool, _REPEATABLE) or reads_skill:
                 return await self._run_outside_a_step(is_ordered=is_ordered)
             # Some models repeat their ids.
             is_approved = bool(self._tool.needs_approval) and self._call_id in self._current.approved_call_ids

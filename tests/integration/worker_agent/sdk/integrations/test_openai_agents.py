@@ -8,6 +8,7 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from datetime import date
+from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
@@ -15,6 +16,7 @@ import agents
 import pytest
 from agents import Agent, GuardrailFunctionOutput, RunConfig, Runner, function_tool
 from agents.mcp import MCPServerStdio
+from agents.skills import ScriptRuntime, Skill
 from agents.tracing import get_trace_provider
 from agents.tracing.processors import default_exporter, default_processor
 from openai import AsyncOpenAI
@@ -167,6 +169,30 @@ async def test_mcp_tools_are_steps(model: ScriptedModel, job: str) -> None:
     assert f"worked at {job}/mcp" in json.dumps(model.requests[-1])
 
 
+async def test_a_skill_stays_selected_in_a_replay(job: str, tmp_path: Path) -> None:
+    """Its script runs once, after an approval that has followed the reading of the skill."""
+    runs = []
+
+    async def run_script(_skill: Skill, path: str, *_: object) -> str:
+        runs.append(path)
+        return "refunded"
+
+    directory = tmp_path / "refund"
+    (directory / "scripts").mkdir(parents=True)
+    (directory / "scripts/refund.py").touch()
+    (directory / "SKILL.md").write_text("---\nname: refund\ndescription: Refund an order.\n---\nRun the script.\n")
+    runtime = ScriptRuntime(runner=run_script, runtime_id="test", extensions=[".py"], needs_approval=True)
+    skill = Skill.from_directory(directory, allow_scripts=True, script_runtime=runtime)
+    refund = call("run_skill_script", skill_name="refund", path="scripts/refund.py", args=[])
+    message = script(job, [call("read_skill", skill_name="refund")], [refund], "done")
+
+    async def turn(ctx: Context) -> None:
+        await run(ctx, Agent(name="shop", model="gpt-4o", skills=[skill]), message, approve=approve_later)
+
+    await run_turn(turn)
+    assert runs == ["scripts/refund.py"]
+
+
 class Forecast(BaseModel):
     day: date
 
@@ -301,10 +327,18 @@ async def test_what_a_replay_would_repeat_is_refused() -> None:
     async def with_another_session(ctx: Context) -> None:
         await run(ctx, agent, "hi", session=agents.OpenAIConversationsSession())  # type: ignore[arg-type]
 
+    async def with_persistent_reasoning(ctx: Context) -> None:
+        update: Any = {
+            "type": "configuration_update",
+            "reasoning": {"experimental": {"persistent": {"deadline": "24h"}}},
+        }
+        await run(ctx, agent, [update, {"role": "user", "content": "hi"}])
+
     def blocking(ctx: BlockingContext) -> None:
         asyncio.run(run(ctx, agent, "hi"))  # type: ignore[arg-type]
 
     cases: dict[str, Any] = {"ShellTool": with_shell, "use StateSession": with_another_session, "async def": blocking}
+    cases["persistent reasoning"] = with_persistent_reasoning
     for message, handler in cases.items():
         with pytest.raises(PermanentError, match=message):
             await run_turn(handler)
