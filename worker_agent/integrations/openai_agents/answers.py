@@ -112,10 +112,10 @@ def _handoff_question(data: HandoffInputData) -> object:
 
 def _split_handoff_input(result: Any, arguments: Arguments) -> Answer | None:
     """Keep each item that the filter has passed on by its index. A new `RunItem` holds an agent, so it has no JSON."""
-    if not isinstance(result, HandoffInputData) or getattr(result, "_nested_history_owned_items", ()):
+    if not isinstance(result, HandoffInputData) or getattr(result, "_nested_history_owned_items", None):
         return None
     indexes = {id(each): index for index, each in enumerate(_handoff_items(arguments[0]))}
-    fields = {}
+    fields: dict[str, Any] = {}
     for name in _ITEM_FIELDS:
         items = getattr(result, name)
         if items is None or isinstance(items, str):

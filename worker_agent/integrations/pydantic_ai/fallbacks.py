@@ -15,7 +15,6 @@ from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.runtime.variables import setting
 from worker_agent.common.model_errors import ModelError
 from worker_agent.runtime.llm.chat.fallback import first_reply
-from worker_agent.runtime.llm.library.failures import refine
 from worker_agent.runtime.llm.outages import classify
 from worker_agent.sdk.context import current_context
 from worker_agent.sdk.internals import Internals
@@ -43,5 +42,5 @@ async def with_fallbacks[T](request: Callable[[], Awaitable[T]], retract: Callab
 def _meaning(error: Exception) -> Exception:
     meaning = classify(error)
     if isinstance(meaning, ModelError):
-        return refine(meaning, error)
+        return meaning
     return InvalidRequest(str(error)) if isinstance(error, UserError) else error
