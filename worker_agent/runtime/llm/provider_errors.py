@@ -50,10 +50,10 @@ _STATUS_BY_CODE = {
 }
 """The status that an error's `code` or `type` has outside a stream. The first match counts."""
 
-_DURATION = re.compile(r"(\d+(?:\.\d+)?) ?(ms|h|m|s)")
+_DURATION = re.compile(r"(\d+(?:\.\d+)?) ?(ms|milli|h|m|s)(?:ec|econd|second|in|inute|our)?s?(?![a-z])")
 _DELAY = re.compile(rf"(?:retryDelay\W+|(?:try again|retry) (?:in|after) )((?:{_DURATION.pattern})+)", re.IGNORECASE)
 """Such as "try again in 1m2.5s", "retry after 6 seconds", or Gemini's field."""
-_UNIT_S = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600}
+_UNIT_S = {"ms": 0.001, "milli": 0.001, "s": 1, "m": 60, "h": 3_600}
 
 _WORD = re.compile(r"[\w*+/=…-]+(?:\.{2,}[\w*+/=-]+)*")
 _MASK = re.compile(r"\*\*|\w(?:\.\.+|…)\w")

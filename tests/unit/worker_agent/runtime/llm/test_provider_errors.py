@@ -50,6 +50,9 @@ def test_an_event_means_the_same_as_its_status(status: int, error: dict[str, Any
     [
         ("Please try again in 2.5s.", 2.5),
         ("Please try again in 250ms.", 0.25),
+        ("Please retry after 500 milliseconds.", 0.5),
+        ("Please retry after 2 minutes.", 120),
+        ("Please try again in 1 month.", 0),
         ("Please try again in 1h6m11.5s.", 3_971.5),
         ("Please retry after 6 seconds.", 6),
         ("Please try again in a moment.", 0),
