@@ -24,7 +24,7 @@ from worker_agent.channels.directory import Directory
 from worker_agent.channels.formatting.parsing import to_html
 from worker_agent.channels.formatting.rendering import to_plain
 from worker_agent.channels.mail_signature import HEAD_BYTES_MAX, Unverified, claimed_sender, verify
-from worker_agent.channels.mail_text import TEXT_CHARS_MAX, claimed_link_code, divide_text, is_forward, reply_subject
+from worker_agent.channels.mail_text import TEXT_CHARS_MAX, claimed_link_code, divide_text, reply_subject
 from worker_agent.channels.mailbox import Inbox, LoginRefused, Mail, Mailbox, MailFile
 from worker_agent.channels.model import Incoming, Media, Outgoing
 from worker_agent.channels.refusals import ListsRefusals, Refusal, report
@@ -284,7 +284,7 @@ class Email(Channel, ListsRefusals):
 
         if not takes_tokens:
             raise Unverified(reasons.UPGRADING)
-        if is_forward(mail) and link_tokens.is_in(mail.text):  # It forwards our own mail, so it was for somebody else.
+        if incoming.shared and link_tokens.is_in(mail.text):  # It forwards our own mail, so it was for somebody else.
             raise Unverified(reasons.FORWARDED_TOKEN)
         details = incoming.details | link_tokens.claim(mail.subject)
         return _Verdict(replace(incoming, details=details), signed.date_s)

@@ -22,7 +22,7 @@ _REPLY_PREFIXES = re.compile(rf"(?i)^(?:(?:{_REPLY_WORDS}){_COLON})++")
 _FORWARD_PREFIX = re.compile(rf"(?i)(?:{_FORWARD_WORDS}){_COLON}")
 _ANY_PREFIXES = re.compile(rf"^(?:\w{{1,12}}+{_COLON})++")
 
-_HISTORY_START = re.compile(r"(?m)^(?:-{2,5} ?Original Message|From: .*\n(?:Sent|Date): )")
+_HISTORY_START = re.compile(r"(?m)^(?:-{2,5} ?Original Message|(?:_{10,}\n)?From: .*\n(?:Sent|Date): )")
 """Where English versions of Outlook and similar programs start the earlier mails, which they do not mark with ">"."""
 _LABEL = r"\*?[^\W\d_][^\n:\uff1a]{0,24}+(?::[ \xa0*]|\uff1a)"
 _LABELLED_LINES = re.compile(
@@ -31,6 +31,7 @@ _LABELLED_LINES = re.compile(
     rf"(?P<lines>(?:{_LABEL}.*+\n?)++)"
 )
 """Lines such as "Von: Eve" in any language, with the rule or the heading above them."""
+_OUTLOOK_RULE = "_" * 32
 _YEAR = re.compile(r"(?<!\d)20\d\d(?!\d)")
 _TIME = re.compile(r"\d[:.]\d\d(?![\d.])")
 _ADDRESS = re.compile(r"@[\w.-]++>|mailto:")
@@ -60,7 +61,7 @@ def divide_text(mail: Mail) -> MailText:
     is_reply = bool(_REPLY_PREFIXES.match(mail.subject))
     # In a language that is not listed, the subject may be a stranger's too.
     may_be_forward = history_start is not None and not is_reply and bool(_ANY_PREFIXES.match(mail.subject))
-    if is_forward(mail) or may_be_forward:
+    if _says_forward(mail) or may_be_forward:
         note_end = _NOTE_END.search(text)
         starts = [note_end.start() if note_end else None, history_start]
         # Without such a line, any part may be somebody else's.
@@ -75,7 +76,7 @@ def divide_text(mail: Mail) -> MailText:
     return MailText(own=own, quoted=quoted)
 
 
-def is_forward(mail: Mail) -> bool:
+def _says_forward(mail: Mail) -> bool:
     """Return whether a mail says that it is a forward."""
     note_end = _NOTE_END.search(mail.text, 0, TEXT_CHARS_MAX)
     if note_end and "forwarded message" in note_end[0].lower():
@@ -99,14 +100,14 @@ def _find_history(text: str, subject: str) -> int | None:
 
 def _is_mail_header(block: re.Match[str], topic: str) -> bool:
     """Tell the headers of an earlier mail from a list that the user has typed, such as that of an appointment."""
-    if block["rule"]:
+    if block["rule"] == _OUTLOOK_RULE:
         return True
     lines = block["lines"].splitlines()
     if len(lines) < 3 or not any(_YEAR.search(each) and _TIME.search(each) for each in lines):
         return False
     # For a colleague, Outlook shows only a name.
     repeats_subject = bool(topic) and any(_ANY_PREFIXES.sub("", each).strip() == topic for each in lines[2:])
-    return bool(block["heading"] or _ADDRESS.search(lines[0]) or repeats_subject)
+    return bool(block["rule"] or block["heading"] or _ADDRESS.search(lines[0]) or repeats_subject)
 
 
 def reply_subject(subject: str, token: str) -> str:

@@ -150,6 +150,7 @@ def test_a_dns_failure_is_an_outage_unless_another_signature_is_valid(keys: KeyS
         ("AW: a", f"Ja.\n\nAm 4.1. schrieb {ASSISTANT}:\n> Buy?", "Ja."),
         ("Re: a", f"Ja.\n\ntors 6 dec. kl 13:30 skrev Helper <\n{ASSISTANT}>:\n\n> Buy?", "Ja."),
         ("Re: a", f"Ja.\n\nDen 6 dec. Helper <{ASSISTANT}>\nskrev:\n\n> Buy?", "Ja."),
+        ("RE: a", "Plan it.\n__________\nAgenda: budget\nRoom: 4", "Plan it.\n__________\nAgenda: budget\nRoom: 4"),
         ("RE: a", "Yes.\n\n________________________________\nFrom: Helper\nSent: Monday\n\nBuy?", "Yes."),
         ("RE: a", "Yes.\n-----Original Message-----\nBuy?", "Yes."),
         ("Re: a", "> One?\nFirst.\n> Two?\nSecond.", "First.\nSecond."),
