@@ -1,8 +1,10 @@
 """Try an untested version of the SDK at import, and refuse it unless the adapter's wrappers see its calls.
 
 Equal names prove nothing: 0.32 still has the function that 0.30 called to pick a model, but calls another. So a
-scripted agent calls one tool, plain and streamed. Only the wrappers have the script, and the agent's own model and tool
-must never run. The trial uses no network and no task.
+scripted agent calls one tool: plain and streamed, with an approval and without.
+
+Only the wrappers have the script, and the agent's own model and tool must never run. The trial uses no network and no
+task.
 """
 
 from __future__ import annotations
@@ -14,11 +16,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from importlib import metadata
+from itertools import product
 from operator import attrgetter
 from typing import Any
 
 import agents
-from agents import Agent, Model, RunConfig, Runner
+from agents import Agent, Model, RunConfig, Runner, RunResult, RunResultStreaming
 from agents.tracing import get_trace_provider, set_trace_provider
 
 from coordinator.common.model.errors import ConfigError
@@ -66,7 +69,7 @@ def trying_version() -> Iterator[None]:
         yield
         # The importing thread may be running an event loop. This one ends before the import does, and so before a fork.
         with ThreadPoolExecutor(1) as thread, _without_tracing():
-            thread.submit(contextvars.Context().run, asyncio.run, _try_both_modes()).result()
+            thread.submit(contextvars.Context().run, asyncio.run, _try_all_modes()).result()
     except Exception as error:
         advice = pip_advice(f"openai-agents=={TESTED}")
         problem = f"the OpenAI Agents SDK integration does not work with openai-agents {version} ({error})"
@@ -86,19 +89,30 @@ def _without_tracing() -> Iterator[None]:
         set_trace_provider(provider)
 
 
-async def _try_both_modes() -> None:
+async def _try_all_modes() -> None:
     async with asyncio.timeout(_TIMEOUT_S):
-        await _try(is_streamed=False)
-        await _try(is_streamed=True)
+        for is_streamed, needs_approval in product((False, True), repeat=2):
+            await _try(is_streamed=is_streamed, needs_approval=needs_approval)
 
 
-async def _try(*, is_streamed: bool) -> None:
+async def _run(agent: Agent[None], start: Any, *, is_streamed: bool) -> RunResult | RunResultStreaming:
+    config = RunConfig(tracing_disabled=True)
+    if not is_streamed:
+        return await Runner.run(agent, start, run_config=config)
+    result = Runner.run_streamed(agent, start, run_config=config)
+    async for _ in result.stream_events():
+        pass
+    attrgetter("_event_queue")(result)
+    return result
+
+
+async def _try(*, is_streamed: bool, needs_approval: bool) -> None:
     """Run the scripted agent. Raises an exception that says what has not worked."""
     from agents.testing import ScriptedModel, assistant_message, function_call  # The tested version never needs it.
 
     direct_calls = []
 
-    @agents.function_tool
+    @agents.function_tool(needs_approval=needs_approval)
     async def probe() -> str:
         direct_calls.append("probe")
         return "direct"
@@ -106,16 +120,13 @@ async def _try(*, is_streamed: bool) -> None:
     script = ScriptedModel([[function_call("probe", {}, call_id="1")], [assistant_message("done")]])
     own_model = ScriptedModel([[assistant_message("direct")]])
     agent = Agent[None](name="trial", model=own_model, tools=[probe])
-    config = RunConfig(tracing_disabled=True)
     trial = Trial(script)
     with setting(current_trial, trial):
-        if is_streamed:
-            result = Runner.run_streamed(agent, "go", run_config=config)
-            async for _ in result.stream_events():
-                pass
-            attrgetter("_event_queue")(result)
-        else:
-            await Runner.run(agent, "go", run_config=config)
+        result = await _run(agent, "go", is_streamed=is_streamed)
+        if needs_approval:  # A resumed run takes other paths to its model and its tool.
+            state = result.to_state()
+            state.approve(result.interruptions[0])
+            await _run(agent, state, is_streamed=is_streamed)
 
     mode = "streamed" if is_streamed else "plain"
     if own_model.calls or script.remaining_steps:
