@@ -143,7 +143,7 @@ async def _task(view: View) -> Context:
     return {
         "task": records[-1],
         "arguments": arguments_text(records[-1]),
-        "questions": {signal: each for each in records[-1].questions for signal in each.signals},
+        "questions": {signal: each for each in records[-1].open_questions for signal in each.signals},
         "stages": stages,
         "attempts": attempts,
         "cached_share": cached_share_text(attempts),

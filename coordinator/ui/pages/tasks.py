@@ -8,7 +8,7 @@ from coordinator.api.conversion import to_proto
 from coordinator.common.model.errors import InvalidArguments, RefusalReason, Refused
 from coordinator.fleet.tasks.model import find_definition, submittable_names
 from coordinator.fleet.tasks.summary import QueueSummary
-from coordinator.fleet.tasks.waits import new_answer, parse_value
+from coordinator.fleet.tasks.waits import parse_value
 from coordinator.local.app import example_arguments
 from coordinator.ui.cache import SLOW_REFRESH_S
 from coordinator.ui.period import read_period
@@ -88,7 +88,7 @@ async def _signal(view: View) -> Done:
     question_id = view.text("question")
     if question_id:
         # The owner refuses it if that question has closed, so an outdated page cannot answer the next one.
-        await view.cluster.task_router.signal(handle.id, new_answer(name, value, question_id))
+        await view.cluster.tasks.answer(question_id, value, signal=name)
     else:
         # The key names the wait that the page showed, so that a second click cannot answer the next one.
         await handle.signal(name, value, idempotency_key=view.text("key"))

@@ -21,6 +21,8 @@ from coordinator.common.model.errors import (
     Forbidden,
     InvalidRequest,
     NotPrimary,
+    RefusalReason,
+    Refused,
     WorkerUnreachable,
 )
 from coordinator.common.model.keys import SECRET_PREFIX, key_hash
@@ -32,6 +34,7 @@ from coordinator.common.tls import audit
 from coordinator.common.tls.authorization import STATE_CONTENTS
 from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
 from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.questions import STAFF_QUESTIONS_VERSION
 from coordinator.fleet.tasks.redaction import for_reader
 from coordinator.fleet.tasks.router import TaskRouter
 from coordinator.fleet.tasks.waits import check_signal, set_sender
@@ -304,6 +307,12 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         self, request: task_pb2.ListQuestionsRequest, context: Context
     ) -> task_pb2.ListQuestionsResponse:
         caller = await self._caller(request, context, "ListQuestions")
+        if self._owners.node.context.cluster_version() < STAFF_QUESTIONS_VERSION:
+            raise Refused(
+                RefusalReason.PRECONDITION,
+                f"listing questions needs cluster version {STAFF_QUESTIONS_VERSION}; "
+                "upgrade every master and worker (see `clusterctl status`)",
+            )
         if caller.kind != "shard worker" or not request.sender:  # A worker that passes a call on has named its caller.
             request.sender = caller.sender
         if not request.is_routed:

@@ -53,8 +53,8 @@ async def refund(ctx: Context, sender: str) -> object:
 
 
 @app.task
-async def buy(ctx: Context) -> list[object]:
-    return [await ctx.wait_for("ok", senders="user", prompt=f"Charge {amount}?") for amount in (10, 900)]
+async def buy(ctx: Context, senders: str | None = "user") -> list[object]:
+    return [await ctx.wait_for("ok", senders=senders, prompt=f"Charge {amount}?") for amount in (10, 900)]
 
 
 @app.task

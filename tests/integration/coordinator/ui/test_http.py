@@ -254,9 +254,10 @@ def test_a_waiting_task_has_a_button_for_its_signal(url: str, secret: str, clien
     assert ">Wait for approval<" in visitor.get(f"/tasks/{handle.id}").text
 
 
-def test_an_outdated_page_cannot_answer_the_next_question(url: str, secret: str, client: ClusterClient) -> None:
+@pytest.mark.parametrize("senders", ["user", None], ids=["user", "staff"])
+def test_an_outdated_page_cannot_answer_the_next_question(url, secret, client, senders) -> None:
     visitor = Visitor(url).sign_in(secret)
-    handle = client.tasks.submit("buy", user="ann")
+    handle = client.tasks.submit("buy", {"senders": senders}, user="ann")
 
     def question_with(prompt: str) -> str:
         page = visitor.get(f"/tasks/{handle.id}").text
