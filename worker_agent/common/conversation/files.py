@@ -89,7 +89,9 @@ def inline_file(part: object) -> InlineFile | None:
             name = unquote(str(resource.get("uri", "")).partition("?")[0].rpartition("/")[2])
             return _file(data, resource.get("mimeType") or resource.get("mime_type"), name)
         # LangChain, in its current and its older form
-        case {"base64": str(data)} | {"data": str(data), "mime_type": str()}:
+        case {"base64": str(data)}:
+            return _file(data, part.get("mime_type"), _name_of(part))
+        case {"data": str(data), "source_type": "base64"} | {"data": str(data), "type": "media" | "image" | "audio"}:
             return _file(data, part.get("mime_type"), _name_of(part))
         case {"url": str(url)}:
             return _from_url(url, _name_of(part))
@@ -97,6 +99,11 @@ def inline_file(part: object) -> InlineFile | None:
         case {"source": {"type": "base64", "data": str(data), "media_type": media_type}}:
             return _file(data, media_type, _name_of(part))
     return None
+
+
+def pdf_filename(name: str) -> str:
+    """Return a PDF's name with its extension, from which OpenAI reads the type."""
+    return name if name.lower().endswith(".pdf") else f"{name}.pdf"
 
 
 def name_of_identifier(identifier: object) -> str:

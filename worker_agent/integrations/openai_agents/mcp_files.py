@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from worker_agent.common.conversation.files import PDF_TYPE, InlineFile, inline_file
+from worker_agent.common.conversation.files import PDF_TYPE, InlineFile, inline_file, pdf_filename
 from worker_agent.runtime.llm.conversion import IMAGE_TYPES
 
 
@@ -28,7 +28,5 @@ def _output_item(file: InlineFile) -> dict[str, str]:
     if file.media_type in IMAGE_TYPES:
         return {"type": "image", "image_url": url}
     if file.media_type == PDF_TYPE:
-        name = file.name or "document"
-        filename = name if name.lower().endswith(".pdf") else f"{name}.pdf"
-        return {"type": "file", "file_data": url, "filename": filename}
+        return {"type": "file", "file_data": url, "filename": pdf_filename(file.name or "document")}
     return {"type": "text", "text": file.mark}

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from pydantic_ai.messages import BinaryContent
 
-from worker_agent.common.conversation.files import NAME_CHARS_MAX, PDF_TYPE, name_of_identifier
+from worker_agent.common.conversation.files import NAME_CHARS_MAX, PDF_TYPE, name_of_identifier, pdf_filename
 
 SetName = Callable[[dict[str, Any], str], None]
 
@@ -30,7 +30,7 @@ class _Converter(NamedTuple):
 
 def _name_for_openai(part: dict[str, Any], name: str) -> None:
     file = part.get("file", part)
-    file["filename"] = name if name.lower().endswith(".pdf") else f"{name}.pdf"  # OpenAI reads the type from it.
+    file["filename"] = pdf_filename(name)
 
 
 def _name_for_anthropic(part: dict[str, Any], name: str) -> None:

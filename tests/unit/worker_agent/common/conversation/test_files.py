@@ -91,3 +91,8 @@ async def test_a_thread_keeps_what_it_can(cluster_version: int, is_full: bool, c
     assert write.thread_changes[0].event.text.startswith(MARK)
     key = attachment_key("main", Reference("a" * 32, len(CONTENT)))
     assert [each.key for each in write.appends.mutations] == [key] * count
+
+
+def test_a_result_that_only_resembles_a_file_part_stays_text():
+    """A tool may describe a file whose content is plain text."""
+    assert inline_file({"type": "file", "data": "a,b\n1,2", "mime_type": "text/csv"}) is None
