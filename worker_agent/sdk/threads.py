@@ -21,7 +21,7 @@ from coordinator.common.model.errors import InvalidRequest, PayloadTooLarge
 from coordinator.common.model.invisible import reveal, reveal_in_json
 from coordinator.common.model.logs import check_count
 from coordinator.features.blobs.transfer import upload
-from worker_agent.common.conversation.files import InlineFile, result_text, split_result
+from worker_agent.common.conversation.files import result_text, take_files
 from worker_agent.common.conversation.history import ARGUMENTS_LEFT_OUT, Turn
 from worker_agent.common.protocol.requests import (
     Invocation,
@@ -98,8 +98,8 @@ def result_entry(call_id: str, result: object, *, is_error: bool = False) -> Jou
     """Return the event for a tool's result, which is text or a JSON value. Its images and PDFs become attachments."""
     text = cut(result_text(result), SHOWN_CHARS_MAX)
     entry = thread_entry(type="tool", tool_call_id=call_id, text=text, is_error=is_error)
-    files = tuple(each for each in split_result(result) if isinstance(each, InlineFile))
-    return EventWithFiles(entry.kind, value=entry.value, files=files) if files else entry
+    _, files = take_files(result)
+    return EventWithFiles(entry.kind, value=entry.value, files=tuple(files)) if files else entry
 
 
 def long_history_entry(**arguments: Any) -> JournalEntry:

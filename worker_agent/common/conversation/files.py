@@ -11,7 +11,7 @@ import base64
 import json
 import mimetypes
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
@@ -130,6 +130,30 @@ def result_text(result: object) -> str:
     return "\n".join(each if isinstance(each, str) else each.mark for each in pieces)
 
 
+def take_files(
+    value: object, file_of: Callable[[dict[str, Any]], InlineFile | None] = inline_file
+) -> tuple[Any, list[InlineFile]]:
+    """Return a JSON value with a mark in place of each file at any depth, and those files.
+
+    Args:
+        file_of: Returns the file that a dict holds. By default, the parts of all frameworks count.
+    """
+    files: list[InlineFile] = []
+
+    def marked(part: object) -> object:
+        if isinstance(part, list | tuple):
+            return [marked(each) for each in part]
+        if not isinstance(part, dict):
+            return part
+        file = file_of(part)
+        if not file:
+            return {key: marked(each) for key, each in part.items()}
+        files.append(file)
+        return file.mark
+
+    return marked(value), files
+
+
 def has_files(value: object) -> bool:
     """Return whether a JSON value has a file at any depth."""
     if isinstance(value, Mapping):
@@ -142,6 +166,11 @@ def texts_between_marks(text: str) -> Sequence[str]:
     return _MARK.split(text)
 
 
+def as_text(value: object) -> str:
+    """Return a text as it is, and a value without files as JSON."""
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str, skipkeys=True)
+
+
 def _text_of(part: object) -> str:
     match part:
         case {"type": "text" | "input_text", "text": str(text)}:
@@ -150,14 +179,8 @@ def _text_of(part: object) -> str:
 
 
 def _as_json(value: object) -> str:
-    return value if isinstance(value, str) else json.dumps(_with_marks(value), ensure_ascii=False, default=str)
-
-
-def _with_marks(value: object) -> object:
-    if isinstance(value, dict):
-        file = inline_file(value)
-        return file.mark if file else {key: _with_marks(each) for key, each in value.items()}
-    return [_with_marks(each) for each in value] if isinstance(value, list | tuple) else value
+    marked, _ = take_files(value)
+    return as_text(marked)
 
 
 def _name_of(part: Mapping[str, Any]) -> str:

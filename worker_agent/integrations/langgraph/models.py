@@ -19,6 +19,7 @@ from worker_agent.common.model_errors import ModelError
 from worker_agent.integrations.langgraph.conversation import DIALECT
 from worker_agent.integrations.langgraph.inputs import TURN_KEY
 from worker_agent.integrations.langgraph.run import GraphRun, Original
+from worker_agent.integrations.langgraph.tool_files import without_recordings
 from worker_agent.runtime.llm.fitting import ConversationSource, Fitting
 from worker_agent.runtime.llm.outages import classify
 from worker_agent.sdk.adapter import block_on
@@ -28,6 +29,8 @@ INVALID_CALL = "This tool call was not carried out, because its arguments are no
 UNFINISHED_CALL = "The JSON arguments of your tool call lacked their end. No tool was run, so make your calls again."
 _NAME_FIELDS = {"anthropic": "title", "openai": "filename", "azure": "filename"}
 """By provider, the field for a PDF's name."""
+_RECORDING_PROVIDERS = ("google_genai",)
+"""The providers to which LangChain can send a tool's audio and video."""
 
 
 class _Prompt:
@@ -36,7 +39,10 @@ class _Prompt:
     def __init__(self, run: GraphRun, model: Any, messages: Sequence[BaseMessage]) -> None:
         details = model._get_ls_params()
         name = details.get("ls_model_name", "")
-        name_field = _NAME_FIELDS.get(details.get("ls_provider", ""))
+        provider = details.get("ls_provider", "")
+        if provider not in _RECORDING_PROVIDERS:
+            messages = [without_recordings(each) for each in messages]
+        name_field = _NAME_FIELDS.get(provider)
         if name_field:
             messages = [_with_pdf_names(each, name_field) for each in messages]
         source = run.conversation_source

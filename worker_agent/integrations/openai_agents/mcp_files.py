@@ -20,10 +20,11 @@ def restore_files(result: Any, output: Any) -> None:
         file = inline_file(block.model_dump(mode="json", by_alias=True))
         if file and item["type"] == "text":
             item.clear()
-            item.update(_output_item(file))
+            item.update(output_item(file))
 
 
-def _output_item(file: InlineFile) -> dict[str, str]:
+def output_item(file: InlineFile) -> dict[str, str]:
+    """Return an image or a PDF as an item of a tool's output, and any other file as its mark."""
     url = f"data:{file.media_type};base64,{file.data}"
     if file.media_type in IMAGE_TYPES:
         return {"type": "image", "image_url": url}

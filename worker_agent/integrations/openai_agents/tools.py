@@ -29,8 +29,10 @@ from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Json
 from worker_agent.integrations.common.shell import make_shell
 from worker_agent.integrations.common.tool_workspace import tool_workspace
 from worker_agent.integrations.common.transcript import FAILED
+from worker_agent.integrations.common.versions import began_since
 from worker_agent.integrations.openai_agents.callbacks import is_from_skills
 from worker_agent.integrations.openai_agents.mcp_files import restore_files
+from worker_agent.integrations.openai_agents.mixed_outputs import with_structured_files
 from worker_agent.integrations.openai_agents.runner_call import RunnerCall, current_call
 from worker_agent.integrations.openai_agents.trial import current_trial
 from worker_agent.runtime.llm.outages import find_outage
@@ -195,6 +197,9 @@ class _Invocation:
         held = transcript.held_by(self._call_id, is_sequential=is_ordered) if transcript else held_calls.get()
         with Adapter(current.ctx).acting_for_handler(), setting(held_calls, held):
             result = await self._invoke()
+        if began_since(current.ctx, cluster_version=3):  # An earlier journal may have digests of the output's text.
+            output = with_structured_files(self._tool, result.output)
+            result = _FunctionToolInvocationResult(output, result.is_sdk_generated_error)
         if transcript and self._inner.has_failed:
             transcript.fail(self._call_id)
         if current.turn:
@@ -234,7 +239,7 @@ class _Invocation:
 
     async def _invoke_and_record(self) -> list[Any]:
         result = await self._invoke()
-        output_json, is_typed = _store_output(self._tool, result.output)
+        output_json, is_typed = _store_output(self._tool, with_structured_files(self._tool, result.output))
         outcome = _Outcome(
             output_json=output_json,
             is_typed=is_typed,

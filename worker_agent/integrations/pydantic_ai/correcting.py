@@ -13,6 +13,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 from worker_agent.integrations.common.history import Json
 from worker_agent.integrations.pydantic_ai.fallbacks import tried_model
 from worker_agent.integrations.pydantic_ai.messages import DIALECT, dump
+from worker_agent.integrations.pydantic_ai.nested_files import with_lifted_files
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.fitting import ConversationSource, Fitting
 from worker_agent.runtime.llm.library.pdf_names import send_pdf_names
@@ -45,6 +46,8 @@ class Correcting(WrapperModel):
         self, call: Callable[[list[parts.ModelMessage]], Awaitable[T]], messages: list[parts.ModelMessage]
     ) -> T:
         send_pdf_names()
+        takes_recordings = self.system.startswith("google")
+        messages = [with_lifted_files(each, takes_recordings=takes_recordings) for each in messages]
         ctx = current_context()
         configured_name = tried_model.get()
         if configured_name and self._source:

@@ -24,7 +24,7 @@ from worker_agent.integrations.common.history import Conversation, Format, Messa
 from worker_agent.integrations.common.versions import began_since
 from worker_agent.integrations.pydantic_ai.messages import (
     DIALECT,
-    DIALECT_WITHOUT_NAMES,
+    EARLIER_DIALECT,
     NAMES_VERSION_MIN,
     answer_calls,
     dump,
@@ -64,7 +64,7 @@ class History(AbstractCapability[Any]):
         form = Format("tool_call_id", "content", answer_calls, DIALECT)
         self._log = MessageLog(ctx, key, form)
         if not began_since(ctx, cluster_version=NAMES_VERSION_MIN):
-            self._log.form = form._replace(dialect=DIALECT_WITHOUT_NAMES)
+            self._log.form = form._replace(dialect=EARLIER_DIALECT)
         self._loaded: Conversation | None = None
         """What `load` has read, until a run begins."""
         self._output_tools: set[str] = set()

@@ -14,6 +14,7 @@ from pydantic_core import to_jsonable_python
 from worker_agent.common.conversation.files import has_files, inline_file
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, Json
 from worker_agent.integrations.common.transcript import FAILED
+from worker_agent.integrations.pydantic_ai.nested_files import binary_part, lift_files
 from worker_agent.runtime.llm.dialect import Dialect, Role
 from worker_agent.runtime.replay.entries.identity import digest
 
@@ -161,7 +162,7 @@ def _with_binary_files(content: Any) -> Any:
     file = inline_file(content)
     if not file or "url" not in content or "kind" not in content:
         return content
-    return {"kind": "binary", "data": file.data, "media_type": file.media_type, "identifier": file.name or None}
+    return binary_part(file)
 
 
 def _role(message: Json) -> Role:
@@ -173,11 +174,26 @@ def _role(message: Json) -> Role:
     return "user" if "user-prompt" in kinds else "system"
 
 
-def _edit_content(message: Json, edit: Callable[[Any], Any]) -> Json:
+def _content_of(part: Json, *, lifts_files: bool) -> Any:
+    """Return a part's content as the model gets it, so that a nested file is neither counted nor cut as a text."""
+    content = part.get("content")
+    return lift_files(content) if lifts_files and part["part_kind"] == "tool-return" else content
+
+
+def _contents(message: Json, *, lifts_files: bool = True) -> list[Any]:
+    read = [part for part in message["parts"] if part["part_kind"] != "system-prompt"]
+    return [_content_of(part, lifts_files=lifts_files) or part.get("args") for part in read]
+
+
+def _edit_content(message: Json, edit: Callable[[Any], Any], *, lifts_files: bool = True) -> Json:
     def edited(part: Json) -> Json:
         # The result of a tool with a `tool_kind` has a fixed shape.
         is_free = part["part_kind"] in ("user-prompt", "tool-return") and not part.get("tool_kind")
-        return part | {"content": edit(part["content"])} if is_free else part
+        if not is_free:
+            return part
+        content = _content_of(part, lifts_files=lifts_files)
+        new_content = edit(content)
+        return part if new_content == content else part | {"content": new_content}
 
     return message | {"parts": [*map(edited, message["parts"])]}
 
@@ -188,15 +204,18 @@ DIALECT = Dialect[Json](
     has_calls=lambda message: any(part["part_kind"] == "tool-call" for part in message["parts"]),
     results=_results,
     role=_role,
-    contents=lambda message: [
-        part.get("content") or part.get("args") for part in message["parts"] if part["part_kind"] != "system-prompt"
-    ],
+    contents=_contents,
     edit_content=_edit_content,
     has_reasoning=_has_reasoning,
     without_reasoning=_without_reasoning,
 )
-DIALECT_WITHOUT_NAMES = replace(DIALECT, from_chat=partial(_from_chat, keeps_names=False))
-"""See `NAMES_VERSION_MIN`."""
+EARLIER_DIALECT = replace(
+    DIALECT,
+    from_chat=partial(_from_chat, keeps_names=False),
+    contents=partial(_contents, lifts_files=False),
+    edit_content=partial(_edit_content, lifts_files=False),
+)
+"""For a task that began before `NAMES_VERSION_MIN`, whose history must keep its digest."""
 
 
 def stable_digest(value: object) -> str:

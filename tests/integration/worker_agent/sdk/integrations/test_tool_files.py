@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import json
 from collections.abc import Callable
@@ -9,12 +10,14 @@ from functools import partial
 from typing import Any
 
 import agents
+import pydantic
 import pydantic_ai
 import pytest
 from agents.mcp import MCPServer
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_anthropic import ChatAnthropic
+from langchain_core.messages import ToolMessage
 from langchain_core.tools import tool
 from mcp import types as mcp_types
 
@@ -28,11 +31,11 @@ from tests.support.pdf import pdf_with_text
 from worker_agent import Context, PermanentError
 from worker_agent.examples.models import ANTHROPIC_MODEL
 from worker_agent.integrations.langgraph import durable
-from worker_agent.integrations.openai_agents import StateSession, run
+from worker_agent.integrations.openai_agents import StateSession, repeatable, run
 from worker_agent.integrations.pydantic_ai import Durability
 from worker_agent.integrations.pydantic_ai.messages import answer_calls, dump, stored_content
 from worker_agent.sdk import adapter
-from worker_agent.testing import ModelRequest, StandInModel, ToolCall
+from worker_agent.testing import Hold, ModelReply, ModelRequest, StandInModel, ToolCall
 
 PDF = pdf_with_text("Total: 5")
 PNG_DATA = base64.b64encode(PNG).decode()
@@ -47,6 +50,13 @@ TOOLS = [{"type": "function", "function": {"name": name}} for name in ("scan", "
 IMAGE = pydantic_ai.BinaryContent(PNG, media_type="image/png")
 BILL = pydantic_ai.BinaryContent(PDF, media_type="application/pdf", identifier="bill.pdf")
 TEXT_BLOCK = {"type": "text", "text": "Scanned."}
+IMAGE_BLOCK = {"type": "image", "base64": PNG_DATA, "mime_type": "image/png"}
+PDF_BLOCK = {"type": "file", "base64": PDF_DATA, "mime_type": "application/pdf", "filename": "bill.pdf"}
+IMAGE_OUTPUT = agents.ToolOutputImage(image_url=PNG_URL)
+PDF_OUTPUT = agents.ToolOutputFileContent(file_data=PDF_URL, filename="bill.pdf")
+RECORDING = b"RIFF" * 50_000
+RECORDING_DATA = base64.b64encode(RECORDING).decode()
+AUDIO_BLOCK = {"type": "audio", "base64": RECORDING_DATA, "mime_type": "audio/wav"}
 CHAT_PDF = {"type": "file", "file": {"filename": "bill.pdf", "file_data": PDF_URL}}
 OLDER_PDF = {
     "type": "file",
@@ -102,12 +112,12 @@ class Scanner(MCPServer):
         return MCP_RESULT
 
 
-def openai_turn(result: Any) -> Turn:
+def openai_turn(result: Any, decorate: Callable[[Any], Any] = lambda each: each) -> Turn:
     agent = agents.Agent[None](name="a", model="gpt-4o", tools=[agents.function_tool(pay, needs_approval=True)])
     if result is MCP_RESULT:
         agent.mcp_servers = [Scanner()]
     else:
-        agent.tools.append(agents.function_tool(scanner(result)))
+        agent.tools.append(decorate(agents.function_tool(scanner(result))))
     return lambda ctx, message: run(ctx, agent, message, session=StateSession(ctx))
 
 
@@ -131,22 +141,8 @@ def own_turn(result: Any) -> Turn:
 
 CALLERS = {
     "pydantic_ai": partial(pydantic_turn, ["Scanned.", IMAGE, BILL]),
-    "openai_agents": partial(
-        openai_turn,
-        [
-            agents.ToolOutputText(text="Scanned."),
-            agents.ToolOutputImage(image_url=PNG_URL),
-            agents.ToolOutputFileContent(file_data=PDF_URL, filename="bill.pdf"),
-        ],
-    ),
-    "langgraph": partial(
-        graph_turn,
-        [
-            TEXT_BLOCK,
-            {"type": "image", "base64": PNG_DATA, "mime_type": "image/png"},
-            {"type": "file", "base64": PDF_DATA, "mime_type": "application/pdf", "filename": "bill.pdf"},
-        ],
-    ),
+    "openai_agents": partial(openai_turn, [agents.ToolOutputText(text="Scanned."), IMAGE_OUTPUT, PDF_OUTPUT]),
+    "langgraph": partial(graph_turn, [TEXT_BLOCK, IMAGE_BLOCK, PDF_BLOCK]),
     "ctx.llm": partial(own_turn, [TEXT_BLOCK, {"type": "image_url", "image_url": {"url": PNG_URL}}, CHAT_PDF]),
 }
 OTHER_FORMS = {
@@ -156,8 +152,33 @@ OTHER_FORMS = {
         graph_turn,
         [TEXT_BLOCK, {"type": "image", "source_type": "base64", "data": PNG_DATA, "mime_type": "image/png"}, OLDER_PDF],
     ),
+    "mixed outputs": partial(openai_turn, ["Scanned.", IMAGE_OUTPUT, PDF_OUTPUT]),
+    "mixed outputs, no step": partial(openai_turn, ("Scanned.", IMAGE_OUTPUT, PDF_OUTPUT), repeatable),
+    "mixed blocks": partial(graph_turn, ["Scanned.", IMAGE_BLOCK, PDF_BLOCK]),
     "MCP": partial(openai_turn, MCP_RESULT),
     "MCP in ctx.llm": partial(own_turn, MCP_RESULT.model_dump(mode="json", by_alias=True)["content"]),
+}
+
+
+class Scan(pydantic.BaseModel):
+    total: int
+    pages: list[pydantic_ai.BinaryContent]
+
+
+NESTED = {
+    "pydantic_ai dict": partial(pydantic_turn, {"total": 5, "pages": [IMAGE, BILL]}),
+    "pydantic_ai model": partial(pydantic_turn, Scan(total=5, pages=[IMAGE, BILL])),
+    "pydantic_ai model, no step": partial(pydantic_turn, Scan(total=5, pages=[IMAGE, BILL]), durable=False),
+    "openai_agents dict": partial(openai_turn, {"total": 5, "pages": [IMAGE_OUTPUT, PDF_OUTPUT]}),
+    "langgraph dict": partial(graph_turn, {"total": 5, "pages": [IMAGE_BLOCK, PDF_BLOCK]}),
+}
+RECORDINGS = {
+    "audio": partial(graph_turn, [AUDIO_BLOCK, IMAGE_BLOCK]),
+    "video": partial(graph_turn, [AUDIO_BLOCK | {"type": "video", "mime_type": "video/mp4"}, IMAGE_BLOCK]),
+    "ToolMessage": partial(graph_turn, ToolMessage([AUDIO_BLOCK, IMAGE_BLOCK], tool_call_id="scan")),
+    "pydantic_ai": partial(
+        pydantic_turn, [{"call": pydantic_ai.BinaryContent(RECORDING, media_type="audio/wav")}, IMAGE]
+    ),
 }
 
 
@@ -167,7 +188,7 @@ def files_of(request: ModelRequest) -> list[str]:
 
 def assert_no_bytes_as_text(model: StandInModel) -> None:
     texts = [part.text for request in model.requests for part in request.parts if part.kind != "file"]
-    assert not [text for text in texts if PNG_DATA[:10] in text or PDF_DATA[:6] in text]
+    assert not [text for text in texts if PNG_DATA[:10] in text or PDF_DATA[:6] in text or RECORDING_DATA[:16] in text]
 
 
 def assert_has_files(request: ModelRequest) -> None:
@@ -211,6 +232,49 @@ async def test_files_outlast_a_failed_turn_until_it_is_edited(caller: str) -> No
         assert_has_files(chat.request)
         await chat.say("Hello.", replaces="Crash.")
         assert not files_of(chat.request)
+    assert_no_bytes_as_text(chat.model)
+
+
+@pytest.mark.parametrize("caller", [*CALLERS, *NESTED])
+async def test_files_outlast_a_stopped_turn(caller: str) -> None:
+    """The turn after one that was stopped during its reply has the tool's files."""
+    hold = Hold()
+    model = StandInModel([ToolCall("scan"), ModelReply("The total is", hold=hold)], default=answer)
+    async with Chat((CALLERS | NESTED)[caller], model) as chat:
+        posting = asyncio.ensure_future(chat.post("chat", "Look at this.", user="ann", thread="a"))
+        await hold.wait()
+        chat.cancel(chat.transcript("a", user="ann")[-1].turn)
+        await posting
+        await chat.say("What is the total?")
+        assert_has_files(chat.request)
+    assert_no_bytes_as_text(model)
+
+
+@pytest.mark.parametrize("caller", NESTED)
+async def test_nested_files_follow_their_result(caller: str) -> None:
+    """A file inside a dict or a model leaves a mark there, and the model gets it as a file, also in the next turn."""
+    async with Chat(NESTED[caller], StandInModel([ToolCall("scan")], default=answer)) as chat:
+        for text in ("Look at this.", "What is the total?"):
+            await chat.say(text)
+            assert_has_files(chat.request)
+            assert any(PDF_MARK in part.text and "total" in part.text for part in chat.request.parts)
+        result = next(each for each in chat.transcript("a", user="ann") if each.type == "tool")
+    assert json.loads(result.text.splitlines()[0]) == {"total": 5, "pages": [IMAGE_MARK, PDF_MARK]}
+    assert [each.filename for each in result.attachments] == ["", "bill.pdf"]
+    assert_no_bytes_as_text(chat.model)
+
+
+@pytest.mark.parametrize("caller", RECORDINGS)
+async def test_a_recording_becomes_a_mark_where_a_provider_takes_none(caller: str) -> None:
+    """OpenAI gets a mark for a tool's long recording, and the image beside it, also in the next turn."""
+    mark_end = f", {size(len(RECORDING))})]"
+    async with Chat(RECORDINGS[caller], StandInModel([ToolCall("scan", id="scan")], default=answer)) as chat:
+        for text in ("Listen to this.", "Who called?"):
+            await chat.say(text)
+            assert files_of(chat.request) == ["image/png"]
+            assert any(mark_end in part.text for part in chat.request.parts)
+        result = next(each for each in chat.transcript("a", user="ann") if each.type == "tool")
+    assert mark_end in result.text
     assert_no_bytes_as_text(chat.model)
 
 
