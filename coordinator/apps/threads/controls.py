@@ -26,7 +26,7 @@ STOP_PATTERN = r"^\s*/?stop[\s.!]*$"
 _CHARS_MAX = 200
 _STOP = re.compile(STOP_PATTERN, re.IGNORECASE)
 _BARE_ANSWER = re.compile(
-    r"\s*+(y|yes|yeah|yep|ok|okay|sure|approved?|n|no|nope|deny)"
+    r"\s*+((?P<yes>y|yes|yeah|yep|ok|okay|sure|approved?)|n|no|nope|deny)"
     r"([ ,]++(please|thanks|thank you|go ahead|(do|send|book|buy|pay|run) it))*[\s.,!?]*+",
     re.IGNORECASE,
 )
@@ -35,6 +35,12 @@ _BARE_ANSWER = re.compile(
 def is_bare_answer(text: str) -> bool:
     """Return whether a message is only a yes or a no, such as "OK" or "Yes please"."""
     return len(text) <= _CHARS_MAX and bool(_BARE_ANSWER.fullmatch(text))
+
+
+def is_bare_yes(text: str) -> bool:
+    """Return whether a text is only a yes, such as "OK" or "true"."""
+    answer = _BARE_ANSWER.fullmatch(text) if len(text) <= _CHARS_MAX else None
+    return text.lower() == "true" or bool(answer and answer["yes"])
 
 
 def is_stop(text: str) -> bool:

@@ -44,7 +44,7 @@ def describe(event: ThreadEvent, tool_chars_max: int = TOOL_CHARS_MAX) -> str:
     for call in event.tool_calls:
         arguments = call.arguments if event.type == "approval" else shorten(call.arguments, tool_chars_max)
         lines.append(f"[call {call.name} {arguments}]")
-    lines += [f"[attached {each.url or each.filename} ({each.media_type})]" for each in event.attachments]
+    lines += [f"[attached {each.url or each.filename or 'a file'} ({each.media_type})]" for each in event.attachments]
     return "\n".join(filter(None, lines)) or event.signal
 
 

@@ -85,11 +85,14 @@ def set_sender(signal: TaskSignal, sender: str) -> None:
     """Set a signal's sender.
 
     A user's signal also gets a different id. Otherwise a user who guessed another sender's idempotency key could make
-    that sender's signal look like a duplicate.
+    that sender's signal look like a duplicate. So does each sender's answer, or anybody who repeated an approval would
+    be acknowledged and audited as an approver.
     """
     signal.sender = sender
     if sender == USER:
         signal.id = hashlib.blake2b(signal.id.encode(), person=b"user", digest_size=12).hexdigest()
+    elif signal.answers:
+        signal.id = hashlib.blake2b(f"{signal.id} {sender}".encode(), digest_size=12).hexdigest()
 
 
 def new_signal(name: str, value: object, idempotency_key: str = "") -> TaskSignal:
@@ -130,7 +133,8 @@ def parse_value(text: str | bytes) -> object:
     try:
         return json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise InvalidRequest(f"the signal's value is not valid JSON ({error}); put a string in double quotes") from None
+        advice = "send true for a yes and false for a no, and put a string in double quotes"
+        raise InvalidRequest(f"the signal's value is not valid JSON ({error}); {advice}") from None
 
 
 def check_signal(signal: TaskSignal) -> None:

@@ -9,7 +9,9 @@ from functools import partial
 from typing import Any, NamedTuple
 from uuid import uuid4
 
+from coordinator.api.v1.thread_pb2 import ExpectedAnswer
 from coordinator.common.model.invisible import reveal_in_json
+from coordinator.fleet.tasks.waits import USER
 from worker_agent.common.conversation.tool_results import UNANSWERED
 from worker_agent.errors import UserFacingError
 from worker_agent.integrations.common.history import OUTCOME_UNKNOWN, TurnLog
@@ -23,6 +25,12 @@ from worker_agent.sdk.steps import Step
 
 DENIED = "This tool call was not approved."
 """The result text of a denied tool call. It does not say who denied it, since staff or a timeout may have decided."""
+STILL_OPEN = (
+    "This call has not run yet: it is waiting for an approval. Unless its turn was stopped, it runs once that is "
+    "given, so making it again could do it twice."
+)
+"""What a later turn reads for a call whose approval the user's next message does not withdraw."""
+_YES_NO_OR_REASON = ExpectedAnswer(schema=json.dumps({"type": "boolean"}), takes_reason=True)
 REPEATS_MAX = 3
 """How often a model may repeat a denied call before its turn ends. LangChain's agents would allow thousands."""
 
@@ -105,7 +113,8 @@ def approved_by(*senders: str) -> Approver:
     async def approve(ctx: Context, request: ApprovalRequest) -> object:
         call = ToolCall(request.call_id, request.tool, json.dumps(request.arguments, ensure_ascii=False, default=str))
         await ctx.emit({"signal": request.signal, "tool": request.tool, "arguments": as_shown(request.arguments)})
-        answer = await Adapter(ctx).approval(request.signal, [call], senders)
+        expects = None if USER in senders else _YES_NO_OR_REASON
+        answer = await Adapter(ctx).approval(request.signal, [call], senders, expects=expects)
         return answer and answer.value
 
     return approve
@@ -185,7 +194,7 @@ async def decide(
 
     ids = [call.call_id for call in calls]
     if turn:
-        await turn.report(dict.fromkeys(ids, UNANSWERED))
+        await turn.report(dict.fromkeys(ids, UNANSWERED if approve is ask_caller else STILL_OPEN))
     step = partial(Adapter(ctx).step, "request approval", role="bookkeeping")
     opened = [await step([run, *call], partial(open_request, call)) for call in calls]
     with idle(ctx):

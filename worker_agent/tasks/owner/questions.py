@@ -13,10 +13,11 @@ from collections.abc import MutableSequence, Sequence
 
 from coordinator.api.v1.task_pb2 import OpenQuestion, Task, TaskQuestion, TaskSignal, WakeCondition
 from coordinator.api.v1.thread_pb2 import ThreadEvent
+from coordinator.apps.threads.controls import is_bare_yes
 from coordinator.common.model.errors import Forbidden, InvalidRequest, RefusalReason, Refused
 from coordinator.fleet.tasks.model import FINAL_STATES
 from coordinator.fleet.tasks.questions import open_question_id
-from coordinator.fleet.tasks.waits import admits_sender
+from coordinator.fleet.tasks.waits import USER, admits_sender
 from worker_agent.common.answers import describe_fitting, find_misfit, find_violation
 from worker_agent.common.argument_cost import is_cheap
 
@@ -82,15 +83,24 @@ def check_answer(task: Task, signal: TaskSignal, *, approval_id: str, now_ms: in
             if not _is_admitted(question, signal):
                 raise wrong_sender_error(task, signal)
             return question
-    raise Refused(RefusalReason.PRECONDITION, f"task {task.id} no longer asks for {signal.name!r}; read it again")
+    raise Refused(RefusalReason.PRECONDITION, describe_closed(task, signal))
+
+
+def describe_closed(task: Task, signal: TaskSignal) -> str:
+    """Say why an answer is refused whose question is not open."""
+    return (
+        f"task {task.id} no longer asks for {signal.name!r}, so this answer does not count: the question has an "
+        "earlier answer, has timed out, or was withdrawn; read the task again"
+    )
 
 
 def wrong_sender_error(task: Task, signal: TaskSignal) -> Forbidden:
     """Return the error for a signal whose name a task awaits, but from other senders."""
-    return Forbidden(
-        f"task {task.id} does not take signal {signal.name!r} from sender {signal.sender!r}; "
-        "its handler says who may answer, with `senders=`"
-    )
+    asked = [each for each in task.staff_questions if signal.name in each.signals]
+    advice = "its handler says who may answer, with `senders=`"
+    if asked and asked[0].senders and signal.sender != USER:  # A user does not learn the names of staff.
+        advice = f"answer as {' or '.join(asked[0].senders)}"
+    return Forbidden(f"task {task.id} does not take signal {signal.name!r} from sender {signal.sender!r}; {advice}")
 
 
 def close(task: Task, question: TaskQuestion) -> None:
@@ -109,6 +119,8 @@ def check_fit(task: Task, signal: TaskSignal, wait: WakeCondition) -> None:
         return
     answer = json.loads(signal.value)
     misfit = find_misfit(expects, answer) if expects else find_violation(schema, answer)
+    if expects and expects.takes_reason and isinstance(answer, str) and is_bare_yes(answer):
+        misfit = f"{signal.value} would be the reason for a no"
     if misfit:
         raise InvalidRequest(
             f"the question does not take this answer, and is still open: {misfit}; send {describe_fitting(schema)}"

@@ -3,12 +3,12 @@
 import pytest
 
 from coordinator.api.v1.task_pb2 import ListQuestionsRequest, ListQuestionsResponse, TaskInfo
-from coordinator.common.model.errors import Forbidden, InvalidRequest, Refused
+from coordinator.common.model.errors import Forbidden, InvalidRequest, Refused, TaskFinished
 from coordinator.common.model.scope import Scope
 from coordinator.fleet.tasks.questions import answer_to
 from coordinator.fleet.tasks.waits import set_sender
-from worker_agent import Adapter, App, Context
-from worker_agent.sdk.threads import ToolCall
+from worker_agent import App, Context
+from worker_agent.integrations.common.approvals import ApprovalRequest, approved_by
 from worker_agent.tasks.owner.listing import list_questions
 from worker_agent.testing import AppTester
 
@@ -33,7 +33,7 @@ async def silent(ctx: Context) -> None:
 
 @app.task
 async def tool(ctx: Context) -> None:
-    await Adapter(ctx).approval("call", [ToolCall("c1", "pay", '{"to":"a\u202eb"}')], senders=[FINANCE])
+    await approved_by(FINANCE)(ctx, ApprovalRequest("call", "pay", {"to": "a\u202eb"}, "c1"))
 
 
 @app.task(serial="thread")
@@ -69,8 +69,9 @@ async def test_a_doubled_or_late_yes_does_not_answer_the_next_question(user):
     await tester.advance(1)
     await answer(tester, first, True)
     await answer(tester, first, True)
-    with pytest.raises(Refused):
-        await answer(tester, first, False)
+    for value, sender in ((False, FINANCE), (True, "token/support")):
+        with pytest.raises(Refused, match="does not count"):
+            await answer(tester, first, value, sender=sender)
     (second,) = listed(tester).questions
     assert (first.prompt, second.prompt) == ("Refund 10?", "Refund 900?")
     await tester.advance(61)
@@ -139,6 +140,22 @@ async def test_a_tool_call_is_shown_with_its_invisible_characters_marked():
     (prompt,) = prompts(tester)
     assert "Allow pay(" in prompt
     assert "\u202e" not in prompt
+
+
+@pytest.mark.parametrize("value", ["yes", "true", 1, None, {"approved": True}])
+async def test_a_mistyped_yes_does_not_deny_a_tool_call(value):
+    """A string is otherwise the reason for a no."""
+    tester = AppTester(app)
+    task = await tester.start("tool", user="ann")
+    (question,) = listed(tester).questions
+    with pytest.raises(InvalidRequest, match="still open"):
+        await answer(tester, question, value)
+    with pytest.raises(Forbidden, match="answer as token/finance"):
+        await answer(tester, question, True, sender="operator/admin")
+    await answer(tester, question, "over the limit")
+    await tester.result(task)
+    with pytest.raises(TaskFinished, match="does not count"):
+        await answer(tester, question, True)
 
 
 async def test_a_thread_does_not_show_a_question_for_staff():

@@ -76,6 +76,8 @@ class Control:
             repeats.check_signal(row, signal, digest)
             return
         if task.state in model.FINAL_STATES:
+            if signal.answers:  # "Has succeeded" would read as if the answer had counted.
+                raise TaskFinished(questions.describe_closed(task, signal))
             state = model.state_name(task.state)
             raise TaskFinished(f"task {task.id} has already ended as {state}, so it cannot take signal {signal.name!r}")
         if task.cancel_requested and is_withdrawn(tenant, task):

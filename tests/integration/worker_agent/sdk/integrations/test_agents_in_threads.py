@@ -36,7 +36,7 @@ from tests.support.servers.scripted_model import ScriptedModel, call, say, scrip
 from tests.support.waiting import WAIT_S, eventually
 from worker_agent import App, Context, current_context
 from worker_agent.common.conversation.history import NOTICE_LABEL
-from worker_agent.integrations.common.approvals import DENIED, approved_by
+from worker_agent.integrations.common.approvals import DENIED, STILL_OPEN, approved_by
 from worker_agent.integrations.langgraph import durable
 from worker_agent.integrations.openai_agents import StateSession, repeatable, run
 from worker_agent.integrations.pydantic_ai import Durability, History
@@ -301,7 +301,7 @@ async def test_a_tool_can_append_and_schedule(kind: str, job: str) -> None:
 
 
 @pytest.mark.parametrize("framework", ["pydantic_ai", "openai_agents"])
-async def test_the_author_names_who_approves(framework: str, job: str) -> None:
+async def test_the_author_names_who_approves(framework: str, job: str, model: ScriptedModel) -> None:
     approve = approved_by("token/finance")
 
     async def chat(ctx: Context, message: str) -> None:
@@ -316,6 +316,11 @@ async def test_the_author_names_who_approves(framework: str, job: str) -> None:
             await tester.signal(turn, *tester.waits_for(turn), sender="user")
         await tester.signal(turn, *tester.waits_for(turn), sender="token/finance")
         assert shown(tester) == ["assistant pay", "tool worked", "assistant paid", "end succeeded"]
+
+        # The user's next message leaves such an approval open, and the model must know that.
+        await post(tester, "chat", script(job, [call("pay", place=job)], "paid"), thread="b")
+        await reply(tester, "chat", "any news?", thread="b")
+        assert STILL_OPEN in json.dumps(model.requests[-1])
 
 
 @pytest.mark.parametrize("kind", ["pydantic tool", "pydantic native", "openai", "langgraph"])
