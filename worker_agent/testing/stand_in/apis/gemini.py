@@ -217,7 +217,8 @@ def _object(value: object, where: str) -> str:
 
 
 def _check_pairs(parts: list[Part]) -> None:
-    part = unpaired(parts)
+    # A tool's files may precede its response in the same turn, which is how LangChain sends them.
+    part = unpaired([each for each in parts if each.kind != "file"])
     if part is None:
         return
     if part.kind == "tool_result":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import os
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -19,6 +20,7 @@ from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_anthropic import ChatAnthropic
 from langchain_core.messages import ToolMessage
 from langchain_core.tools import tool
+from langchain_google_genai import ChatGoogleGenerativeAI
 from mcp import types as mcp_types
 
 from coordinator.client import File
@@ -29,7 +31,7 @@ from tests.support.apps.frameworks.threads import FRAMEWORKS, chat_model
 from tests.support.images import PNG
 from tests.support.pdf import pdf_with_text
 from worker_agent import Context, PermanentError
-from worker_agent.examples.models import ANTHROPIC_MODEL
+from worker_agent.examples.models import ANTHROPIC_MODEL, GOOGLE_MODEL
 from worker_agent.integrations.langgraph import durable
 from worker_agent.integrations.openai_agents import StateSession, repeatable, run
 from worker_agent.integrations.pydantic_ai import Durability
@@ -89,9 +91,9 @@ def scanner(result: Any) -> Callable[[], Any]:
     return scan
 
 
-def pydantic_turn(result: Any, **options: Any) -> Turn:
+def pydantic_turn(result: Any, model: str = "openai:gpt-4o", **options: Any) -> Turn:
     tools = [pydantic_ai.Tool(scanner(result), **options), pydantic_ai.Tool(pay, requires_approval=True)]
-    return turn_of(pydantic_ai.Agent("openai:gpt-4o", name="a", tools=tools, capabilities=[Durability()]))
+    return turn_of(pydantic_ai.Agent(model, name="a", tools=tools, capabilities=[Durability()]))
 
 
 class Scanner(MCPServer):
@@ -323,3 +325,27 @@ async def test_langchain_gives_anthropic_the_name_of_a_pdf() -> None:
     body = json.dumps(chat.request.body)
     assert '"title": "offer.pdf"' in body
     assert '"title": "bill.pdf"' in body
+
+
+def gemini() -> ChatGoogleGenerativeAI:
+    return ChatGoogleGenerativeAI(model=GOOGLE_MODEL, base_url=os.environ["GOOGLE_GEMINI_BASE_URL"])
+
+
+@pytest.mark.parametrize(
+    "make_turn",
+    [
+        partial(graph_turn, [AUDIO_BLOCK], gemini),
+        partial(
+            pydantic_turn,
+            {"call": pydantic_ai.BinaryContent(RECORDING, media_type="audio/wav")},
+            f"google:{GOOGLE_MODEL}",
+        ),
+    ],
+    ids=["langgraph", "pydantic_ai"],
+)
+async def test_gemini_gets_a_recording(make_turn: Callable[[], Turn]) -> None:
+    """A tool's audio reaches Gemini as a file."""
+    async with Chat(make_turn, StandInModel([ToolCall("scan")], default=answer)) as chat:
+        await chat.say("Listen to this.")
+    assert files_of(chat.request) == ["audio/wav"]
+    assert_no_bytes_as_text(chat.model)
