@@ -89,7 +89,7 @@ OTHER_ASSIGNMENTS = {
     "worker_agent/integrations/common/browsing/visit.py": {"tab.read_pdf"},
     "worker_agent/integrations/langgraph/graph.py": {"result.__class__"},
     "worker_agent/integrations/langgraph/hooks.py": {"original.__kwdefaults__"},
-    "worker_agent/integrations/openai_agents/recording.py": {"scope.name_part"},
+    "worker_agent/integrations/common/callbacks.py": {"scope.name_part"},
     "worker_agent/integrations/openai_agents/session.py": {"current.turn.state"},
     "worker_agent/integrations/pydantic_ai/tools.py": {"tool.__signature__"},
     "worker_agent/runtime/imports.py": {"loader.exec_module"},

@@ -1,50 +1,14 @@
-"""Say how the answer of each kind of callback is stored and restored. No I/O.
-
-An answer has a *decision*, which is plain JSON, and a *value*, which is the app's own object, such as `output_info`.
-"""
+"""Say how the answer of each kind of callback is stored and restored. No I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
 import agents
 from agents import GuardrailFunctionOutput, HandoffInputData, RetryDecision, ToolGuardrailFunctionOutput
 from agents.run_error_handlers import RunErrorHandlerResult
 
-Arguments = tuple[Any, ...]
-
-
-class Answer(NamedTuple):
-    """What a callback has returned, in two parts."""
-
-    decision: Any
-    value: Any = None
-
-
-@dataclass(frozen=True, kw_only=True)
-class Kind:
-    """A kind of callback."""
-
-    question: Callable[..., object]
-    """Returns what a call is about, from its arguments. A recorded answer holds only for the same question."""
-    split: Callable[[Any, Arguments], Answer | None]
-    """Returns the parts of a result, or None if it cannot be restored, as when it has the wrong type."""
-    join: Callable[[Answer, Arguments], Any]
-    stops_run: Callable[[Any], bool] = lambda _: False
-    """Tells from a decision whether the SDK cancels the calls that run beside the callback."""
-    is_no_on_error: bool = False
-    """Whether the SDK takes an exception for a no, and goes on."""
-
-
-def _yes_or_no(question: Callable[..., object], *, is_no_on_error: bool = False) -> Kind:
-    return Kind(
-        question=question,
-        split=lambda result, _: Answer(bool(result)),
-        join=lambda answer, _: answer.decision,
-        is_no_on_error=is_no_on_error,
-    )
+from worker_agent.integrations.common.callbacks import Answer, Arguments, Kind, yes_or_no
 
 
 def _split_guardrail(result: Any, _: Arguments) -> Answer | None:
@@ -137,9 +101,9 @@ def _join_handoff_input(answer: Answer, arguments: Arguments) -> HandoffInputDat
     return data.clone(**fields)
 
 
-NEEDS_APPROVAL = _yes_or_no(lambda _run, arguments, call_id: [arguments, call_id])
-IS_ENABLED = _yes_or_no(lambda _run, agent: agent.name)
-TOOL_FILTER = _yes_or_no(lambda context, tool: [context.agent.name, tool.name], is_no_on_error=True)
+NEEDS_APPROVAL = yes_or_no(lambda _run, arguments, call_id: [arguments, call_id])
+IS_ENABLED = yes_or_no(lambda _run, agent: agent.name)
+TOOL_FILTER = yes_or_no(lambda context, tool: [context.agent.name, tool.name], is_no_on_error=True)
 HOSTED_APPROVAL = Kind(
     question=lambda request: request.data,
     split=lambda result, _: Answer(result),

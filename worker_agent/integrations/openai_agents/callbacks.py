@@ -14,6 +14,7 @@ import agents
 from agents import Agent, Handoff
 from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_runner
 
+from worker_agent.integrations.common.callbacks import Kind
 from worker_agent.integrations.openai_agents import answers
 from worker_agent.integrations.openai_agents.recording import Recorded
 from worker_agent.integrations.openai_agents.runner_call import current_call
@@ -130,7 +131,7 @@ def _record_shared_fields(owner: object) -> None:
     _record(getattr(settings, "retry", None), "policy", answers.RETRY_POLICY, "model")
 
 
-def _record_guardrails(owner: object, fields: Iterable[str], kind: answers.Kind) -> None:
+def _record_guardrails(owner: object, fields: Iterable[str], kind: Kind) -> None:
     for field in fields:
         for guardrail in getattr(owner, field, None) or ():
             if callable(guardrail.guardrail_function):
@@ -138,7 +139,7 @@ def _record_guardrails(owner: object, fields: Iterable[str], kind: answers.Kind)
                 _record(guardrail, "guardrail_function", kind, f"{field} {guardrail.name}")
 
 
-def _record(owner: object, field: str, kind: answers.Kind, owner_name: str) -> None:
+def _record(owner: object, field: str, kind: Kind, owner_name: str) -> None:
     function = getattr(owner, field, None)
     if callable(function) and not isinstance(function, Recorded):
         setattr(owner, field, Recorded(function, kind, f"{field} of {owner_name}"))

@@ -117,6 +117,8 @@ async def _this_machine() -> str:
 async def _call[T](request: Callable[[], T]) -> T:
     """Make a blocking request to a broker. Raises ToolFailed, with words that the model can pass on."""
     ctx = current_context()
+    if ctx not in _machines:  # A replay still offers the tool to a user whom a deployment has removed.
+        raise ToolFailed("Nothing was done, because this user may no longer use the machine.")
     if await _this_machine() != _machines[ctx]:
         raise ToolFailed(f"Nothing was done, because this conversation no longer runs on {_machines[ctx]}.")
     try:
