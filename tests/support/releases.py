@@ -5,12 +5,13 @@ from __future__ import annotations
 import compileall
 import shutil
 import subprocess
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
 from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.runtime.build import PACKAGES
-from tools.dev.environment import ROOT
+from tools.dev.environment import LOCK_NAME, ROOT, run_uv
 
 PREVIOUS_RELEASE = "29f91828d3a1746a76884f6afed46e33a97fdbe0"
 """The commit of version 0.2.0. Unlike a tag, it is in every clone that has the history."""
@@ -50,6 +51,14 @@ def extract_previous_release(directory: Path, *paths: str) -> None:
     """Write the previous release's files into a directory: those under `paths`, or else all."""
     archive = subprocess.check_output(["git", "archive", PREVIOUS_RELEASE, *paths], cwd=ROOT)
     subprocess.run(["tar", "x"], input=archive, cwd=directory, check=True)
+
+
+def install_previous_library(directory: Path, name: str) -> None:
+    """Install a library into a directory, in the version that the previous release has locked."""
+    lock = subprocess.check_output(["git", "show", f"{PREVIOUS_RELEASE}:{LOCK_NAME}"], cwd=ROOT, text=True)
+    (pin,) = (line.split()[0] for line in lock.splitlines() if line.startswith(f"{name}=="))
+    install = ["install", f"--python={sys.executable}", "--no-deps", "--compile-bytecode", f"--target={directory}"]
+    run_uv(ROOT, [*install, pin], f"installing {pin}")
 
 
 def _copy_code(directory: Path, *, cluster_version: int) -> None:

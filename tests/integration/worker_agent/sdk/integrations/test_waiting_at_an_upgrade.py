@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from coordinator.client import ClusterClient, connect
-from tests.support.releases import has_previous_release, prepare_upgrade
+from tests.support.releases import has_previous_release, install_previous_library, prepare_upgrade
 from tests.support.servers.scripted_model import call, script
 from tests.support.serving import Served, loopback_hosts
 from tests.support.waiting import WAIT_S, wait_until
@@ -67,6 +67,7 @@ def test_each_ends_like_its_twin_that_the_previous_release_has_finished(tmp_path
     if not has_previous_release():
         pytest.skip("needs the history")
     code = prepare_upgrade(tmp_path / "code")
+    install_previous_library(code.old, "openai-agents")  # That release does not work with a later one.
     shutil.copy(ROOT / "tests/support/apps/waiting_agents.py", tmp_path)
     (host,) = loopback_hosts(1)
     old = Served(tmp_path / "one", host, prefix=["env", f"PYTHONPATH={code.old}"])
