@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from dataclasses import is_dataclass
 from enum import Enum
 from functools import cache
-from importlib.metadata import packages_distributions
+from importlib.metadata import distributions
 from typing import Any
 
 from langgraph.checkpoint.serde.base import SerializerProtocol
@@ -137,8 +137,13 @@ def is_app_class(kind: type) -> bool:
 
 @cache
 def _are_installed_together(package: str, other: str) -> bool:
-    distributions = packages_distributions()
-    return not set(distributions.get(package, ())).isdisjoint(distributions.get(other, ()))
+    # `packages_distributions` would look at every installed file, and block the event loop for seconds.
+    for distribution in distributions():
+        paths = distribution.read_text("top_level.txt") or distribution.read_text("RECORD") or ""
+        top_names = {path.partition("/")[0].partition(".")[0] for path in paths.splitlines()}
+        if package in top_names and other in top_names:
+            return True
+    return False
 
 
 def _is_data_class(kind: object) -> bool:
