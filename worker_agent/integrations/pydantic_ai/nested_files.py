@@ -44,7 +44,8 @@ def with_lifted_files(message: parts.ModelMessage, *, takes_recordings: bool) ->
         edited = lift_files(content, takes_recordings=takes_recordings)
         if edited is content:
             return part
-        return replace(part, content=parts.tool_return_content_ta.validate_python(edited))
+        restored: Any = parts.tool_return_content_ta.validate_python(edited)
+        return replace(part, content=restored)
 
     if not isinstance(message, parts.ModelRequest):
         return message
