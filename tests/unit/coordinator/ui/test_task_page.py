@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from unittest.mock import AsyncMock
 
-from coordinator.api.v1.task_pb2 import JournalEntry, ReadJournalResponse, TaskInfo, TaskQuestion, WaitInfo
+from coordinator.api.v1.task_pb2 import JournalEntry, OpenQuestion, ReadJournalResponse, TaskInfo, WaitInfo
 from coordinator.common.model import SystemClock
 from coordinator.common.model.scope import Scope
 from coordinator.features.auth.tokens.model import Token
@@ -60,26 +60,27 @@ async def submit_form(page: str, cluster: AsyncMock, signal: str) -> None:
 
 
 async def test_a_form_names_the_question_that_its_signal_answers() -> None:
-    """The owner then refuses it once that question has closed. A wait that asks the user nothing has no question."""
-    question = TaskQuestion(id="yes.7", signals=["yes", "no"], prompt="Charge <10>?")
-    task = TaskInfo(id="x", wait=WaitInfo(signals=["yes", "no", "paid"]), questions=[question])
+    """The owner then refuses it once that question has closed. A wait that asks nothing has no question."""
+    question = OpenQuestion(id="x:yes.7", signals=["yes", "no"], prompt="Charge <10>?")
+    task = TaskInfo(id="x", wait=WaitInfo(signals=["yes", "no", "paid"]), open_questions=[question])
     cluster = cluster_with(task)
     cluster.tasks.handle = lambda task_id: AsyncTaskHandle(cluster.task_router, task_id)
     page = await render_path("/tasks/{id}", cluster)
 
     for signal in "no", "paid":
         await submit_form(page, cluster, signal)
+    cluster.tasks.answer.assert_awaited_once_with("x:yes.7", True, signal="no")
     sent = [call.args[1] for call in cluster.task_router.signal.await_args_list]
-    assert [(each.name, each.value, each.answers) for each in sent] == [("no", "true", "yes.7"), ("paid", "true", "")]
+    assert [(each.name, each.value, each.answers) for each in sent] == [("paid", "true", "")]
     assert page.count("Charge &lt;10&gt;?") == 1
 
 
 async def test_each_question_stands_above_its_own_buttons() -> None:
     questions = [
-        TaskQuestion(id="pay.1", signals=["pay"], prompt="Pay the bill?"),
-        TaskQuestion(id="mail.2", signals=["mail"], prompt="Mail the receipt?"),
+        OpenQuestion(id="x:pay.1", signals=["pay"], prompt="Pay the bill?"),
+        OpenQuestion(id="x:mail.2", signals=["mail"], prompt="Mail the receipt?"),
     ]
-    task = TaskInfo(id="x", wait=WaitInfo(signals=["mail", "pay"]), questions=questions)
+    task = TaskInfo(id="x", wait=WaitInfo(signals=["mail", "pay"]), open_questions=questions)
     page = await render_path("/tasks/{id}", cluster_with(task))
     shown = re.findall(r'Pay the bill|Mail the receipt|(?<=value=")(?:mail|pay)(?=")|Send \w+', page)
     assert shown == ["Mail the receipt", "mail", "Send answer", "Pay the bill", "pay", "Send answer"]
