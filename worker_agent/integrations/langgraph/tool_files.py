@@ -6,26 +6,32 @@ Audio and video are not among those, nor is a dict with a file inside.
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 from langchain_core.messages import BaseMessage, ToolMessage, is_data_content_block
 from langchain_core.tools.base import TOOL_MESSAGE_BLOCK_TYPES
 
 from worker_agent.common.conversation.files import PDF_TYPE, InlineFile, as_text, inline_file, take_files
-from worker_agent.integrations.langgraph.run import GraphRun, Original
 from worker_agent.runtime.llm.conversion import IMAGE_TYPES
 
 _RECORDING_TYPES = ("audio", "video")
 _OPENAI_TYPES = ("image_url", "input_audio")
 
 
-def to_content(_run: GraphRun, function: Original, result: Any) -> Any:
-    """Return a tool's result as content blocks if it has files. Otherwise, the original `function` converts it."""
-    values = result if isinstance(result, list | tuple) else [result]
-    _, files = take_files(values, _file_of)
+def with_file_blocks(result: Any) -> Any:
+    """Return a tool's message whose JSON text has files with content blocks instead, and any other result unchanged."""
+    if not isinstance(result, ToolMessage) or not isinstance(result.content, str):
+        return result
+    try:
+        value = json.loads(result.content)
+        values = value if isinstance(value, list) else [value]
+        _, files = take_files(values, _file_of)
+    except ValueError, RecursionError:
+        return result
     if not files:
-        return function(result)
-    return [block for value in values for block in _blocks_of(value)]
+        return result
+    return result.model_copy(update={"content": [block for each in values for block in _blocks_of(each)]})
 
 
 def without_recordings(message: BaseMessage) -> BaseMessage:

@@ -16,7 +16,7 @@ from worker_agent.integrations.pydantic_ai.messages import DIALECT, dump
 from worker_agent.integrations.pydantic_ai.nested_files import with_lifted_files
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.fitting import ConversationSource, Fitting
-from worker_agent.runtime.llm.library.pdf_names import send_pdf_names
+from worker_agent.runtime.llm.library.pdf_names import with_pdf_names
 from worker_agent.sdk.context import current_context
 from worker_agent.sdk.internals import Internals
 
@@ -45,9 +45,8 @@ class Correcting(WrapperModel):
     async def _send[T](
         self, call: Callable[[list[parts.ModelMessage]], Awaitable[T]], messages: list[parts.ModelMessage]
     ) -> T:
-        send_pdf_names()
         takes_recordings = self.system.startswith("google")
-        messages = [with_lifted_files(each, takes_recordings=takes_recordings) for each in messages]
+        messages = with_pdf_names([with_lifted_files(each, takes_recordings=takes_recordings) for each in messages])
         ctx = current_context()
         configured_name = tried_model.get()
         if configured_name and self._source:

@@ -46,6 +46,7 @@ from worker_agent.runtime.llm.endpoint import http_options
 from worker_agent.runtime.llm.formats import describe
 from worker_agent.runtime.llm.library import failures
 from worker_agent.runtime.llm.library.catalog import Catalog, import_factory
+from worker_agent.runtime.llm.library.pdf_names import with_pdf_names
 from worker_agent.runtime.llm.messages import Reply
 from worker_agent.runtime.llm.metered_http.exchange import Exchange
 from worker_agent.runtime.llm.providers import KeyOwner
@@ -202,6 +203,7 @@ async def _send(
     parameters: ModelRequestParameters,
     listener: Listener | None,
 ) -> ModelResponse:
+    messages = with_pdf_names(messages)
     # The meter makes the span, so the library must not make a second one.
     options: dict[str, Any] = {"model_settings": settings, "model_request_parameters": parameters, "instrument": False}
     if listener is None:

@@ -58,10 +58,8 @@ class Catalog:
 
     def _create(self, name: ModelName, account: Account) -> Model:
         create_model = import_factory(name.api)
-        from worker_agent.runtime.llm.library.pdf_names import send_pdf_names
         from worker_agent.runtime.llm.library.shortcuts import cache_tool_schemas
 
         model = create_model(name, account, self._http)
         cache_tool_schemas(model)
-        send_pdf_names()
         return model

@@ -184,9 +184,7 @@ async def test_images_and_documents_reach_the_model(model: StandInModel, name: s
     document = {"type": "file", "file": {"filename": "bill.pdf", "file_data": PDF}}
     await chat([{"role": "user", "content": [{"type": "text", "text": "Look."}, image, document]}], model=name)
     assert len(texts(model, "file")) == 2
-    names = {RESPONSES: '"filename": "bill.pdf"', CLAUDE: '"title": "bill.pdf"', BEDROCK: '"bill pdf (Document 1)"'}
-    if name in names:
-        assert names[name] in json.dumps(model.requests[-1].body)
+    assert "bill.pdf" in json.dumps(model.requests[-1].body)
     await chat([HI, calling("a"), result("a", [image])], model=name, tools=TOOLS)
     assert PNG.partition(",")[2][:20] in json.dumps(model.requests[-1].body)
 
