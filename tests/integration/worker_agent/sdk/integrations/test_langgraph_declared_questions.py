@@ -168,8 +168,8 @@ async def test_a_message_must_meet_the_limits_of_a_json_schema() -> None:
     assert (again.startswith("I cannot use"), count) == (True, "7")
 
 
-async def test_an_answer_that_the_owner_cannot_check_is_ignored() -> None:
-    """A question to staff is not in the task's row."""
+async def test_an_answer_of_staff_that_does_not_fit_is_refused() -> None:
+    """The question stays open."""
     graph = durable(build(asks(bool, "Pay?"), state=MessagesState), senders="token/finance")
     app = App()
 
@@ -179,9 +179,10 @@ async def test_an_answer_that_the_owner_cannot_check_is_ignored() -> None:
 
     async with AppTester(app) as tester:
         task_id = await tester.start(pay, user="ann")
-        for answer in ("yes", False):
-            [signal] = tester.waits_for(task_id)
-            await tester.signal(task_id, signal, answer, sender="token/finance")
+        [signal] = tester.waits_for(task_id)
+        with pytest.raises(InvalidRequest, match="still open"):
+            await tester.signal(task_id, signal, "yes", sender="token/finance")
+        await tester.signal(task_id, signal, False, sender="token/finance")
         assert await tester.result(task_id) == "False"
 
 
