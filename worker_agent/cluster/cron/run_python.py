@@ -18,9 +18,10 @@ import inspect
 import os
 import re
 import signal
+import socket
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from importlib.machinery import PathFinder
 from typing import Any
@@ -121,9 +122,31 @@ def _is_context_generator(result: object) -> bool:
 
 
 async def _await(result: Any) -> Any:
-    while inspect.isawaitable(result):
-        result = await result
+    with _waking_on_signals(asyncio.get_running_loop()):
+        while inspect.isawaitable(result):
+            result = await result
     return result
+
+
+@contextlib.contextmanager
+def _waking_on_signals(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Make every signal end the loop's wait, so that its handler runs.
+
+    A signal does not interrupt that wait if it arrives just before it, or in another thread.
+    """
+    if sys.platform == "win32":  # Its loop does this itself.
+        yield
+        return
+    reader, writer = socket.socketpair()
+    with reader, writer:
+        writer.setblocking(False)
+        signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
+        loop.add_reader(reader, reader.recv, 1)
+        try:
+            yield
+        finally:
+            loop.remove_reader(reader)
+            signal.set_wakeup_fd(-1)
 
 
 def unwind_on_stop() -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 JOBS = """
-import asyncio, contextlib, functools, os, signal, time
+import asyncio, contextlib, functools, os, signal, threading, time
 
 def generator():
     print("ran")
@@ -35,7 +35,8 @@ async def returns_coroutine():
 def blocking():
     try:
         print("ready")
-        time.sleep(600)
+        while True:
+            time.sleep(1)  # Python misses a signal that arrives just before a sleep, until that ends.
     finally:
         signal.raise_signal(signal.SIGTERM)
         print("cleaned up")
@@ -47,6 +48,11 @@ async def awaiting():
     finally:
         await asyncio.sleep(0)
         print("cleaned up")
+
+async def signalled_in_a_thread():
+    timer = threading.Timer(0.2, signal.raise_signal, [signal.SIGTERM])
+    asyncio.get_running_loop().call_soon(timer.start)
+    await awaiting()
 
 async def blocking_the_loop():
     blocking()
@@ -107,6 +113,14 @@ def test_finally_runs_on_stop(tmp_path: Path, function: str, name: str) -> None:
         job.send_signal(signal.Signals[name])
         assert job.stdout.read().strip() == "cleaned up"
         assert job.wait() == -signal.Signals[name]
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX signals")
+def test_a_signal_wakes_an_idle_loop(tmp_path: Path) -> None:
+    """An async job stops even if the signal has not interrupted its loop's wait."""
+    with running(tmp_path, "signalled_in_a_thread") as job:
+        assert job.communicate()[0] == "ready\ncleaned up\n"
+    assert job.returncode == -signal.SIGTERM
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="needs fork")
