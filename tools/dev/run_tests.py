@@ -214,7 +214,8 @@ def run_steps(steps: Iterable[NamedCommand], beside: Sequence[NamedCommand] = ()
             failed.append(step.name)
         if outcome.status == NO_TESTS_STATUS:
             print("no test was selected; a test marked `full` needs --all, and a campaign needs `-m campaign`")
-        print(f"-- {step.name}: {'FAILED' if outcome.status else 'passed'} in {outcome.duration_s:.1f} s", flush=True)
+        verdict = f"FAILED with status {outcome.status}" if outcome.status else "passed"
+        print(f"-- {step.name}: {verdict} in {outcome.duration_s:.1f} s", flush=True)
 
     with ThreadPoolExecutor(len(beside) or 1) as threads:
         outcomes = threads.map(run_captured, beside)
@@ -222,9 +223,10 @@ def run_steps(steps: Iterable[NamedCommand], beside: Sequence[NamedCommand] = ()
             heading(step.name)
             started_s = time.monotonic()
             report(step, Outcome(subprocess.call(step.command, cwd=ROOT), time.monotonic() - started_s))
-        for step in beside:
+        # Failures come last, because a long log is read from its end, and may be cut in the middle.
+        for step, outcome in sorted(zip(beside, outcomes, strict=True), key=lambda each: each[1].status != 0):
             heading(step.name)
-            report(step, next(outcomes))
+            report(step, outcome)
     return failed
 
 

@@ -33,10 +33,10 @@ def test_any_seed_can_be_reproduced_in_the_default_tier() -> None:
 
 
 def test_a_failure_in_the_background_is_reported_with_its_output(capfd: pytest.CaptureFixture[str]) -> None:
-    """Every step runs, also after a failure, and the output of one step stays together."""
+    """Every step runs, also after a failure, the output of one step stays together, and a failure's comes last."""
 
     def step(name: str, status: int) -> NamedCommand:
         return NamedCommand(name, [sys.executable, "-Sc", f"print('{name} ran'); raise SystemExit({status})"])
 
-    assert run_steps([step("a", 1), step("b", 0)], beside=[step("c", 0), step("d", 1)]) == ["a", "d"]
+    assert run_steps([step("a", 1), step("b", 0)], beside=[step("d", 1), step("c", 0)]) == ["a", "d"]
     assert re.findall(r"== (\w) =+\n\1 ran\n-- \1: ", capfd.readouterr().out) == list("abcd")
