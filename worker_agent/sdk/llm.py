@@ -26,6 +26,7 @@ from worker_agent.errors import NonDeterministic, Throttled
 from worker_agent.runtime.blocking import BlockingView, blocking
 from worker_agent.runtime.llm.chat.fallback import first_reply
 from worker_agent.runtime.llm.chat.loading import chat_client
+from worker_agent.runtime.llm.chat.nested_files import with_lifted_files
 from worker_agent.runtime.llm.chat.references import without_references
 from worker_agent.runtime.llm.chat.request import (
     ChatRequest,
@@ -203,6 +204,7 @@ class Llm:
         is_shown = stream and thread is not None
         if is_shown:
             await self._open_calls.store_results(request.messages)
+        request = replace(request, messages=[*map(with_lifted_files, request.messages)])
         listener = Listener(self._context.emit, self._emit_reasoning if is_shown else None) if stream else None
         # Only a conversation may be cut. Any other call might be a check that must see all of its input.
         if thread:

@@ -23,6 +23,7 @@ from coordinator.common.model.logs import check_count
 from coordinator.features.blobs.transfer import upload
 from worker_agent.common.conversation.files import result_text, take_files
 from worker_agent.common.conversation.history import ARGUMENTS_LEFT_OUT, Turn
+from worker_agent.common.conversation.objects import unwrap_files
 from worker_agent.common.protocol.requests import (
     Invocation,
     JournalEntry,
@@ -244,7 +245,9 @@ class OpenToolCalls:
 
     def events_for(self, value: object) -> list[JournalEntry]:
         """Return the events to store with a step's result."""
-        return [result_entry(call_id, content) for call_id, content in self._results_in(value).items()]
+        results = self._results_in(value)
+        # A step with a declared type may return objects.
+        return [result_entry(call_id, unwrap_files(content) or content) for call_id, content in results.items()]
 
     def note_results(self, value: object) -> None:
         """Note that a step has returned a result, whether it ran or was replayed."""

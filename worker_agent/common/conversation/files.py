@@ -60,6 +60,10 @@ class InlineFile(NamedTuple):
             return b""
 
 
+type FileOf = Callable[[dict[str, Any]], InlineFile | None]
+"""Returns the file that a dict holds, if any."""
+
+
 def inline_file(part: object) -> InlineFile | None:
     """Return the file that a part holds, or None if the part is anything else, such as a link."""
     if not isinstance(part, dict):
@@ -130,9 +134,7 @@ def result_text(result: object) -> str:
     return "\n".join(each if isinstance(each, str) else each.mark for each in pieces)
 
 
-def take_files(
-    value: object, file_of: Callable[[dict[str, Any]], InlineFile | None] = inline_file
-) -> tuple[Any, list[InlineFile]]:
+def take_files(value: object, file_of: FileOf = inline_file) -> tuple[Any, list[InlineFile]]:
     """Return a JSON value with a mark in place of each file at any depth, and those files.
 
     Args:
@@ -152,6 +154,23 @@ def take_files(
         return file.mark
 
     return marked(value), files
+
+
+def take_nested_files(result: object, file_of: FileOf = inline_file) -> tuple[list[Any], list[InlineFile]]:
+    """Return the items of a result with a mark in place of each file inside them, and those files.
+
+    An item that is itself a file stays. A result that is not a list is its only item.
+    """
+    items: list[Any] = []
+    nested: list[InlineFile] = []
+    for item in result if isinstance(result, list) else [result]:
+        if isinstance(item, dict) and file_of(item):
+            items.append(item)
+            continue
+        marked, files = take_files(item, file_of)
+        items.append(marked)
+        nested += files
+    return items, nested
 
 
 def has_files(value: object) -> bool:

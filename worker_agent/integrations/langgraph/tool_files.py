@@ -1,7 +1,7 @@
 """Keep the files in a tool's result out of the text that the model reads.
 
 LangChain, and then LangGraph, turn a whole result into JSON unless each item is a block of a type that they list.
-Audio and video are not among those, nor is a dict with a file inside.
+Audio and video are not among those, nor is a dict or an object with a file inside.
 """
 
 from __future__ import annotations
@@ -10,13 +10,27 @@ import json
 from typing import Any
 
 from langchain_core.messages import BaseMessage, ToolMessage, is_data_content_block
+from langchain_core.messages.tool import ToolOutputMixin
 from langchain_core.tools.base import TOOL_MESSAGE_BLOCK_TYPES
 
 from worker_agent.common.conversation.files import PDF_TYPE, InlineFile, as_text, inline_file, take_files
+from worker_agent.common.conversation.objects import unwrap_files
 from worker_agent.runtime.llm.conversion import IMAGE_TYPES
 
 _RECORDING_TYPES = ("audio", "video")
 _OPENAI_TYPES = ("image_url", "input_audio")
+
+
+def as_file_blocks(returned: Any) -> Any:
+    """Return what a tool's function has returned as content blocks if it has files, and otherwise unchanged."""
+    items = returned if isinstance(returned, list) else [returned]
+    if any(isinstance(each, ToolOutputMixin) for each in items):  # A message or a `Command`.
+        return returned
+    value = unwrap_files(returned, _file_of)
+    if value is None:
+        return returned
+    values = value if isinstance(value, list) else [value]
+    return [block for each in values for block in _blocks_of(each)]
 
 
 def with_file_blocks(result: Any) -> Any:

@@ -8,9 +8,9 @@ from __future__ import annotations
 from typing import Any
 
 from agents import FunctionTool, ItemHelpers, ToolOutputText
-from pydantic import BaseModel
 
 from worker_agent.common.conversation.files import InlineFile, as_text, inline_file, take_files
+from worker_agent.common.conversation.objects import is_named_tuple, unwrap_files
 from worker_agent.integrations.openai_agents.mcp_files import output_item
 
 _as_structured = ItemHelpers._maybe_get_output_as_structured_function_output
@@ -20,7 +20,7 @@ def with_structured_files(tool: FunctionTool, output: Any) -> Any:
     """Return an output that mixes files with other values as a list of the SDK's items, and any other unchanged."""
     if tool.output_json_schema or ItemHelpers._convert_tool_output_as_structured(output):
         return output
-    values = output if isinstance(output, list | tuple) else [output]
+    values = output if isinstance(output, list | tuple) and not is_named_tuple(output) else [output]
     items = []
     has_files = False
     for value in values:
@@ -29,18 +29,11 @@ def with_structured_files(tool: FunctionTool, output: Any) -> Any:
             items.append(structured.model_dump(exclude_none=True))
             has_files = has_files or not isinstance(structured, ToolOutputText)
             continue
-        marked, files = take_files(_with_dicts(value), _file_of)
+        marked, files = take_files(unwrap_files(value, _file_of), _file_of)
         items.append({"type": "text", "text": as_text(marked) if files else str(value)})
         items += [item for item in map(output_item, files) if item["type"] != "text"]  # Its mark is in the text.
         has_files = has_files or bool(files)
     return items if has_files else output
-
-
-def _with_dicts(value: Any) -> Any:
-    """Replace each Pydantic model in a value with its fields."""
-    if isinstance(value, BaseModel | dict):
-        return {key: _with_dicts(each) for key, each in dict(value).items()}
-    return [_with_dicts(each) for each in value] if isinstance(value, list | tuple) else value
 
 
 def _file_of(part: dict[str, Any]) -> InlineFile | None:

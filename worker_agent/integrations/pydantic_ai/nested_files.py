@@ -10,7 +10,7 @@ from typing import Any
 
 from pydantic_ai import messages as parts
 
-from worker_agent.common.conversation.files import PDF_TYPE, InlineFile, inline_file, take_files
+from worker_agent.common.conversation.files import PDF_TYPE, InlineFile, inline_file, take_nested_files
 from worker_agent.runtime.llm.conversion import IMAGE_TYPES
 
 
@@ -19,15 +19,7 @@ def lift_files(content: Any, *, takes_recordings: bool = False) -> Any:
 
     A result without nested files is returned as the same object.
     """
-    items = []
-    nested: list[InlineFile] = []
-    for item in content if isinstance(content, list) else [content]:
-        if _file_of(item):
-            items.append(item)
-            continue
-        marked, files = take_files(item, _file_of)
-        items.append(marked)
-        nested += files
+    items, nested = take_nested_files(content, _file_of)
     if not nested:
         return content
     sent = [binary_part(each) for each in nested if _is_sent(each, takes_recordings=takes_recordings)]

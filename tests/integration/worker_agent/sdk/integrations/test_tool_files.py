@@ -7,8 +7,9 @@ import base64
 import json
 import os
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple, TypedDict
 
 import agents
 import pydantic
@@ -16,9 +17,11 @@ import pydantic_ai
 import pytest
 from agents.mcp import MCPServer
 from langchain.agents import create_agent
-from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain.agents.middleware import HumanInTheLoopMiddleware, wrap_tool_call
+from langchain.tools import ToolRuntime
 from langchain_anthropic import ChatAnthropic
 from langchain_core.messages import ToolMessage
+from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import tool
 from langchain_google_genai import ChatGoogleGenerativeAI
 from mcp import types as mcp_types
@@ -59,6 +62,7 @@ PDF_OUTPUT = agents.ToolOutputFileContent(file_data=PDF_URL, filename="bill.pdf"
 RECORDING = b"RIFF" * 50_000
 RECORDING_DATA = base64.b64encode(RECORDING).decode()
 AUDIO_BLOCK = {"type": "audio", "base64": RECORDING_DATA, "mime_type": "audio/wav"}
+CHAT_IMAGE = {"type": "image_url", "image_url": {"url": PNG_URL}}
 CHAT_PDF = {"type": "file", "file": {"filename": "bill.pdf", "file_data": PDF_URL}}
 OLDER_PDF = {
     "type": "file",
@@ -145,7 +149,7 @@ CALLERS = {
     "pydantic_ai": partial(pydantic_turn, ["Scanned.", IMAGE, BILL]),
     "openai_agents": partial(openai_turn, [agents.ToolOutputText(text="Scanned."), IMAGE_OUTPUT, PDF_OUTPUT]),
     "langgraph": partial(graph_turn, [TEXT_BLOCK, IMAGE_BLOCK, PDF_BLOCK]),
-    "ctx.llm": partial(own_turn, [TEXT_BLOCK, {"type": "image_url", "image_url": {"url": PNG_URL}}, CHAT_PDF]),
+    "ctx.llm": partial(own_turn, [TEXT_BLOCK, CHAT_IMAGE, CHAT_PDF]),
 }
 OTHER_FORMS = {
     "ToolReturn": partial(pydantic_turn, pydantic_ai.ToolReturn("Scanned.", content=[IMAGE, BILL])),
@@ -167,6 +171,51 @@ class Scan(pydantic.BaseModel):
     pages: list[pydantic_ai.BinaryContent]
 
 
+class ScanModel(pydantic.BaseModel):
+    total: int
+    pages: list[Any]
+
+
+@dataclass
+class ScanData:
+    total: int
+    pages: list[Any]
+
+
+class ScanTuple(NamedTuple):
+    total: int
+    pages: list[Any]
+
+
+class ScanMessage(TypedDict):
+    role: str
+    tool_call_id: str
+    content: ScanData
+
+
+def own_step_turn(result: ScanData) -> Turn:
+    def scan(call_id: str, content: ScanData) -> ScanMessage:
+        return {"role": "tool", "tool_call_id": call_id, "content": content}
+
+    async def turn(ctx: Context, _message: str) -> None:
+        messages: list[Any] = await ctx.history()
+        while (reply := await ctx.llm.chat(messages, tools=TOOLS, stream=True, model="openai:gpt-4o")).tool_calls:
+            messages += [reply.message, await ctx.step("scan", scan, reply.tool_calls[0]["id"], result)]
+
+    return turn
+
+
+OBJECTS = {
+    "pydantic_ai dataclass": partial(pydantic_turn, ScanData(5, [IMAGE, BILL])),
+    "openai_agents model": partial(openai_turn, ScanModel(total=5, pages=[IMAGE_OUTPUT, PDF_OUTPUT])),
+    "openai_agents dataclass": partial(openai_turn, ScanData(5, [IMAGE_OUTPUT, PDF_OUTPUT])),
+    "openai_agents named tuple": partial(openai_turn, ScanTuple(5, [IMAGE_OUTPUT, PDF_OUTPUT])),
+    "langgraph model": partial(graph_turn, ScanModel(total=5, pages=[IMAGE_BLOCK, PDF_BLOCK])),
+    "langgraph dataclass": partial(graph_turn, ScanData(5, [IMAGE_BLOCK, PDF_BLOCK])),
+    "langgraph named tuple": partial(graph_turn, ScanTuple(5, [IMAGE_BLOCK, PDF_BLOCK])),
+    "ctx.llm model": partial(own_turn, ScanModel(total=5, pages=[CHAT_IMAGE, CHAT_PDF])),
+    "ctx.llm dataclass from a step": partial(own_step_turn, ScanData(5, [CHAT_IMAGE, CHAT_PDF])),
+}
 NESTED = {
     "pydantic_ai dict": partial(pydantic_turn, {"total": 5, "pages": [IMAGE, BILL]}),
     "pydantic_ai model": partial(pydantic_turn, Scan(total=5, pages=[IMAGE, BILL])),
@@ -252,10 +301,10 @@ async def test_files_outlast_a_stopped_turn(caller: str) -> None:
     assert_no_bytes_as_text(model)
 
 
-@pytest.mark.parametrize("caller", NESTED)
+@pytest.mark.parametrize("caller", [*NESTED, *OBJECTS])
 async def test_nested_files_follow_their_result(caller: str) -> None:
-    """A file inside a dict or a model leaves a mark there, and the model gets it as a file, also in the next turn."""
-    async with Chat(NESTED[caller], StandInModel([ToolCall("scan")], default=answer)) as chat:
+    """A file inside a dict or an object leaves a mark there, and the model gets it as a file, also in the next turn."""
+    async with Chat((NESTED | OBJECTS)[caller], StandInModel([ToolCall("scan")], default=answer)) as chat:
         for text in ("Look at this.", "What is the total?"):
             await chat.say(text)
             assert_has_files(chat.request)
@@ -263,6 +312,57 @@ async def test_nested_files_follow_their_result(caller: str) -> None:
         result = next(each for each in chat.transcript("a", user="ann") if each.type == "tool")
     assert json.loads(result.text.splitlines()[0]) == {"total": 5, "pages": [IMAGE_MARK, PDF_MARK]}
     assert [each.filename for each in result.attachments] == ["", "bill.pdf"]
+    assert_no_bytes_as_text(chat.model)
+
+
+@pytest.mark.parametrize(
+    "make_turn",
+    [partial(pydantic_turn, ScanTuple(5, [IMAGE, BILL])), partial(own_turn, ScanTuple(5, [CHAT_IMAGE, CHAT_PDF]))],
+    ids=["pydantic_ai", "ctx.llm"],
+)
+async def test_files_in_a_named_tuple_that_becomes_a_list(make_turn: Callable[[], Turn]) -> None:
+    """Where a named tuple is sent as a JSON array, its files are still files."""
+    async with Chat(make_turn, StandInModel([ToolCall("scan")], default=answer)) as chat:
+        await chat.say("Look at this.")
+    assert_has_files(chat.request)
+    assert_no_bytes_as_text(chat.model)
+
+
+@pytest.mark.parametrize("make_turn", [openai_turn, graph_turn])
+async def test_an_object_without_files_keeps_its_text(make_turn: Callable[[Any], Turn]) -> None:
+    """The model reads the `str()` of an object, also of one that contains itself."""
+    result = ScanData(5, [ScanTuple(1, [])])
+    result.pages.append(result)
+    async with Chat(partial(make_turn, result), StandInModel([ToolCall("scan")], default=answer)) as chat:
+        await chat.say("Look at this.")
+    assert str(result) in [part.text for part in chat.request.parts]
+
+
+async def test_a_graphs_tool_with_files_in_an_object_runs_as_declared() -> None:
+    """A blocking tool keeps its injected arguments and its artifact, and middleware sees the app's own tool."""
+    artifact = {"original": IMAGE_BLOCK}
+    seen = []
+
+    @tool(response_format="content_and_artifact")
+    def scan(page: int, config: RunnableConfig, runtime: ToolRuntime) -> Any:
+        """Scan the bill."""
+        seen.extend([page, "configurable" in config, runtime.tool_call_id])
+        return ScanData(5, [IMAGE_BLOCK, PDF_BLOCK]), artifact
+
+    @wrap_tool_call
+    async def watch(request: Any, handler: Any) -> Any:
+        message = await handler(request)
+        seen.extend([request.tool is scan, message.artifact])
+        return message
+
+    def make_turn() -> Turn:
+        graph = durable(create_agent(chat_model(), [scan], middleware=[watch]))
+        return lambda _, message: graph.ainvoke({"messages": [("user", message)]})
+
+    async with Chat(make_turn, StandInModel([ToolCall("scan", {"page": 2}, id="call")], default=answer)) as chat:
+        await chat.say("Look at this.")
+    assert seen == [2, True, "call", True, artifact]
+    assert_has_files(chat.request)
     assert_no_bytes_as_text(chat.model)
 
 
