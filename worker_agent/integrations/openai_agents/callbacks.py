@@ -6,7 +6,7 @@ are changed in place, because the SDK and the app compare agents and tools by id
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,6 +16,7 @@ from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_
 
 from worker_agent.integrations.common.callbacks import Kind
 from worker_agent.integrations.openai_agents import answers
+from worker_agent.integrations.openai_agents.handoffs import Invoke, choose_agent
 from worker_agent.integrations.openai_agents.recording import Recorded
 from worker_agent.integrations.openai_agents.runner_call import current_call
 
@@ -71,8 +72,9 @@ def record_handoffs(handoffs: Iterable[Handoff[Any, Any]]) -> None:
     for handoff in handoffs:
         _record(handoff, "is_enabled", answers.IS_ENABLED, handoff.tool_name)
         _record(handoff, "input_filter", answers.HANDOFF_FILTER, handoff.tool_name)
-        if not isinstance(handoff.on_invoke_handoff, _Transfer):
-            handoff.on_invoke_handoff = _Transfer(handoff.on_invoke_handoff)
+        invoke = handoff.on_invoke_handoff
+        # A copy of a handoff has the `_Transfer` of its original, but may have other targets.
+        handoff.on_invoke_handoff = _Transfer(handoff, invoke.invoke if isinstance(invoke, _Transfer) else invoke)
 
 
 def is_from_skills(tool: agents.FunctionTool) -> bool:
@@ -84,14 +86,26 @@ def is_from_skills(tool: agents.FunctionTool) -> bool:
 class _Transfer:
     """Takes the place of `on_invoke_handoff`, whose agent may be unknown or not loaded until then."""
 
-    def __init__(self, invoke: Callable[[Any, str], Awaitable[Any]]) -> None:
-        self._invoke = invoke
+    def __init__(self, handoff: Handoff[Any, Any], invoke: Invoke) -> None:
+        self.invoke = invoke
+        self._handoff = handoff
 
     async def __call__(self, context: Any, arguments: str) -> Any:
-        agent = await self._invoke(context, arguments)
-        if current_call.get():
-            await record_loaded_agent(agent)
+        current = current_call.get()
+        if not current:
+            return await self.invoke(context, arguments)
+        if _has_fixed_agent(self.invoke):
+            agent = await self.invoke(context, arguments)
+        else:
+            agent = await choose_agent(current, self._handoff, self.invoke, context=context, arguments=arguments)
+        await record_loaded_agent(agent)
         return agent
+
+
+def _has_fixed_agent(invoke: Invoke) -> bool:
+    """Return whether the SDK's `handoff()` has made this function, which only runs `on_handoff` and chooses nothing."""
+    function = getattr(invoke, "func", invoke)
+    return getattr(function, "__module__", "") == agents.handoff.__module__
 
 
 def _record_agents(first: Agent[Any]) -> None:

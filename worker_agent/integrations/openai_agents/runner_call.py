@@ -56,6 +56,8 @@ class RunnerCall:
     """Whether the application reads the model's events."""
     tool_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     result: agents.RunResultStreaming | None = None
+    first_agent: Agent[Any] | None = None
+    """For the outermost run: the agent that the application has passed."""
     agent: Agent[Any] | None = None
     """The agent that is currently answering."""
     seen: snapshot.Snapshot | None = None

@@ -106,6 +106,7 @@ class StreamedRun:
         guard_uploads()
         callbacks.install()  # The app may have set a runner of its own since the import.
         current = RunnerCall(self._ctx, config=config, context=self._options.get("context"), has_reader=has_reader)
+        current.first_agent = self._agent
         items = to_jsonable_python(agents.ItemHelpers.input_to_new_input_list(self._input))
         prompt = digest(items)
         start = await self._open(current, items, stream=stream)

@@ -274,7 +274,7 @@ CALLABLE_FIELDS = {
         Agent.instructions Agent.prompt FunctionTool.custom_data_extractor Handoff.failure_error_function
         RunConfig.call_model_input_filter RunConfig.handoff_history_mapper RunConfig.output_guardrail_blocked_message
         RunConfig.session_input_callback RunConfig.tool_error_formatter""",
-    "runs again, because it returns an agent": "Handoff.on_invoke_handoff",
+    "runs again, and its first agent stands": "Handoff.on_invoke_handoff",
 }
 REFUSED = (agents.ApplyPatchTool, agents.ComputerTool, agents.CustomTool, agents.LocalShellTool, agents.ShellTool)
 
