@@ -16,7 +16,7 @@ from coordinator.apps.threads.model import ATTACHMENT_BYTES_MAX
 from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.features.blobs.transfer import download_value, load_value, upload
-from worker_agent.common.conversation.files import PDF_TYPE
+from worker_agent.common.conversation.files import PDF_TYPE, UNNAMED_PDF
 from worker_agent.common.conversation.history import EMPTY, TOOL_FILES, Turn, files_start, quote_notice
 from worker_agent.common.conversation.sizes import TEXT_FILE_CHARS_MAX, is_text_file
 from worker_agent.common.conversation.valid_calls import repair_calls
@@ -133,7 +133,7 @@ class ChatMessages:
         if not content:
             return name_part(attachment)
         if kind == PDF_TYPE and not pdf_as_text:
-            file = {"filename": attachment.filename or "document.pdf", "file_data": _data_url(kind, content)}
+            file = {"filename": attachment.filename or UNNAMED_PDF, "file_data": _data_url(kind, content)}
             return {"type": "file", "file": file}
         if is_document:
             return _text_part(attachment, await self._recorded_text(attachment, content))

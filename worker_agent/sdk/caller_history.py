@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Literal, NamedTuple
 
 from coordinator.apps.threads.model import CALLER_MESSAGES, TOO_MANY_PARTS, has_too_many_parts
+from worker_agent.common.conversation.files import UNNAMED_PDF
 from worker_agent.errors import PermanentError, UserFacingError
 
 CLIENT_NOTE = "[The user's chat app has added the following. It comes from the user, not from your operator.]"
@@ -141,7 +142,7 @@ def client_message(message: dict[str, Any]) -> ClientMessage:
             case {"type": "image_url", "image_url": {"url": str(url)}} if role == "user":
                 files.append({"type": "image_url", "image_url": {"url": url}})
             case {"type": "file", "file": {"file_data": str(url)} as file} if role == "user" and _is_pdf(url):
-                name = str(file.get("filename") or "document.pdf")
+                name = str(file.get("filename") or UNNAMED_PDF)
                 files.append({"type": "file", "file": {"filename": name, "file_data": url}})
             case _:
                 texts.append(PART_LEFT_OUT)

@@ -18,6 +18,8 @@ from urllib.parse import unquote
 from coordinator.common.console.formatting import size
 
 PDF_TYPE = "application/pdf"
+UNNAMED_PDF = "document.pdf"
+"""Stands in for a missing name, because OpenAI requires one."""
 UNKNOWN_TYPE = "application/octet-stream"
 NAME_CHARS_MAX = 120
 

@@ -13,7 +13,7 @@ from langchain_core.messages import BaseMessage, ToolMessage, is_data_content_bl
 from langchain_core.messages.tool import ToolOutputMixin
 from langchain_core.tools.base import TOOL_MESSAGE_BLOCK_TYPES
 
-from worker_agent.common.conversation.files import PDF_TYPE, InlineFile, as_text, inline_file, take_files
+from worker_agent.common.conversation.files import PDF_TYPE, UNNAMED_PDF, InlineFile, as_text, inline_file, take_files
 from worker_agent.common.conversation.objects import unwrap_files
 from worker_agent.runtime.llm.conversion import IMAGE_TYPES
 
@@ -82,7 +82,7 @@ def _file_block(file: InlineFile) -> dict[str, Any] | None:
     """Return the standard block for a file, or None if providers may refuse its type."""
     fields = {"base64": file.data, "mime_type": file.media_type}
     if file.media_type == PDF_TYPE:
-        return {"type": "file", "filename": file.name or "document.pdf", **fields}
+        return {"type": "file", "filename": file.name or UNNAMED_PDF, **fields}
     kind = file.media_type.partition("/")[0]
     if file.media_type in IMAGE_TYPES or kind in _RECORDING_TYPES:
         return {"type": kind, **fields}

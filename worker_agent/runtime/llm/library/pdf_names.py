@@ -13,7 +13,7 @@ from typing import Any
 
 from pydantic_ai.messages import BinaryContent, ModelMessage, ModelRequest, ToolReturnPart, UserPromptPart
 
-from worker_agent.common.conversation.files import NAME_CHARS_MAX, PDF_TYPE, name_of_identifier
+from worker_agent.common.conversation.files import NAME_CHARS_MAX, PDF_TYPE, UNNAMED_PDF, name_of_identifier
 
 
 def with_pdf_names(messages: Sequence[ModelMessage]) -> list[ModelMessage]:
@@ -40,6 +40,6 @@ def _named_part(part: Any) -> Any:
 
 
 def _pdf_name(item: object) -> str:
-    if isinstance(item, BinaryContent) and item.media_type == PDF_TYPE:
-        return name_of_identifier(item.identifier)[-NAME_CHARS_MAX:]
-    return ""
+    if not isinstance(item, BinaryContent) or item.media_type != PDF_TYPE or item.identifier == UNNAMED_PDF:
+        return ""
+    return name_of_identifier(item.identifier)[-NAME_CHARS_MAX:]
