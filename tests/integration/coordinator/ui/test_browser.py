@@ -5,16 +5,14 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
-import pytest_asyncio
 from aiohttp import ClientSession, web
 from aiohttp.test_utils import RawTestServer
-from playwright.async_api import Browser, Locator, Page, async_playwright, expect
+from playwright.async_api import Browser, Locator, Page, expect
 
 from coordinator.api.records import AlertRule
 from coordinator.apps.threads.calls import File
@@ -24,9 +22,8 @@ from coordinator.common.config.sections.scaling import PoolScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.cron import CronJobSpec
 from coordinator.common.model.errors import Refused
-from coordinator.features.auth.tokens.sign_in import sign_in_link
-from coordinator.local.dashboard import running_dashboard
 from coordinator.local.local_cluster import LocalCluster
+from tests.integration.coordinator.ui.locators import card, click, row
 from tests.support.accessibility import serious_faults
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S, wait_until
@@ -57,63 +54,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield running
 
 
-@pytest.fixture(scope="module")
-def client(cluster: LocalCluster) -> ClusterClient:
-    return cluster.client()
-
-
-@pytest.fixture(scope="module")
-def address(cluster: LocalCluster) -> Iterator[str]:
-    with running_dashboard(cluster) as address:
-        yield address
-    log = (cluster.directory / "logs" / "ui.log").read_text()
-    assert "Traceback" not in log, log
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def browser(chromium_binary: Path) -> AsyncIterator[Browser]:
-    expect.set_options(timeout=30_000)
-    async with async_playwright() as playwright:
-        async with await playwright.chromium.launch(executable_path=chromium_binary) as running:
-            yield running
-
-
-@pytest.fixture
-def errors() -> list[str]:
-    """Console errors, including violations of the content security policy. A test removes those that it expects."""
-    return []
-
-
-@pytest_asyncio.fixture(loop_scope="module")
-async def page(browser: Browser, client: ClusterClient, address: str, errors: list[str]) -> AsyncIterator[Page]:
-    link = sign_in_link(client.tokens, address)
-    async with await browser.new_context(base_url=link) as context:
-        opened = await context.new_page()
-        opened.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
-        opened.on("pageerror", lambda error: errors.append(str(error)))
-        await opened.goto(link.replace("#", "?next=/events#"))
-        await expect(card(opened, "Event log")).to_be_visible()
-        yield opened
-        assert errors == []
-
-
-def card(page: Page, title: str) -> Locator:
-    return page.get_by_role("region", name=title, exact=True)
-
-
-def row(page: Page, title: str, text: str) -> Locator:
-    return card(page, title).get_by_role("row").filter(has_text=text).first
-
-
 def master_row(page: Page, master_id: str) -> Locator:
     """Match the first cell only: an uptime such as 1m35s also contains "m3"."""
     return card(page, "Masters").get_by_role("row").filter(has_text=re.compile(rf"^\s*{master_id}"))
-
-
-async def click(scope: Page | Locator, name: str) -> None:
-    await (
-        scope.get_by_role("button", name=name, exact=True).or_(scope.get_by_role("link", name=name, exact=True)).click()
-    )
 
 
 async def test_submit_stream_and_cancel(page: Page, errors: list[str]) -> None:
