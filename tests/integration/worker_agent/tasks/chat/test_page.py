@@ -5,27 +5,23 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
-from dataclasses import replace
 from itertools import pairwise
-from pathlib import Path
 
 import pytest
 import pytest_asyncio
-from playwright.async_api import Browser, Error, FilePayload, Locator, Page, Response, Route, async_playwright, expect
+from playwright.async_api import Browser, Error, FilePayload, Page, Response, Route, expect
 
 from coordinator.apps.threads.calls import File
 from coordinator.apps.threads.controls import ANSWER_NEEDS_BUTTON
 from coordinator.apps.threads.links import create_link
-from coordinator.common.config.settings import ClusterConfig
-from coordinator.local.ports import free_ports
 from tests.support.accessibility import serious_faults
+from tests.support.chat_page import button, composer, hold_posts, replies, send, sign_in
 from tests.support.markdown_cases import CASES
 from tests.support.owners import owner_of
 from tests.support.servers.programs import require_program
 from tests.support.servers.scripted_model import call, script
-from tests.support.threads import Chats, User, chat_cluster
+from tests.support.threads import Chats, User
 from tests.support.waiting import WAIT_S, eventually
 from tools.dev.debian_package import HAPROXY, NGINX, Package
 from tools.dev.proxies import Proxy
@@ -43,65 +39,6 @@ HOSTILE = """<script>alert(1)</script> <img src=//evil.test/a onerror=alert(1)> 
 | -: |
 | <form><button>Approve</button></form> |
 """
-
-
-def with_fixed_ports(config: ClusterConfig) -> ClusterConfig:
-    """Let a restarted gateway keep its address."""
-    workers = tuple(replace(each, gateway_address=f"127.0.0.1:{free_ports(1)[0]}") for each in config.workers)
-    return replace(config, workers=workers)
-
-
-@pytest.fixture(scope="module")
-def chats(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chats]:
-    app = "tests.support.apps.front_ends:app"
-    with chat_cluster(tmp_path_factory.mktemp("page"), app, change=with_fixed_ports) as running:
-        yield running
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def browser(chromium_binary: Path) -> AsyncIterator[Browser]:
-    expect.set_options(timeout=WAIT_S * 1_000)
-    async with async_playwright() as playwright:
-        async with await playwright.chromium.launch(executable_path=chromium_binary) as running:
-            yield running
-
-
-@pytest_asyncio.fixture(loop_scope="module")
-async def page(browser: Browser, chats: Chats) -> AsyncIterator[Page]:
-    """A page that must neither throw, nor break its content security policy, nor ask another host for anything."""
-    errors: list[str] = []
-    requested: list[str] = []
-    async with await browser.new_context() as context:
-        opened = await context.new_page()
-        opened.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
-        opened.on("pageerror", lambda error: errors.append(str(error)))
-        opened.on("request", lambda request: requested.append(request.url.removeprefix("blob:")))
-        yield opened
-    assert [each for each in errors if not each.startswith("Failed to load resource")] == []
-    assert [each for each in requested if not each.startswith("http://127.0.0.1:")] == []
-
-
-async def sign_in(page: Page, user: User, worker_id: str = "w1") -> User:
-    await page.goto(f"{user.chats.url(worker_id)}/chat#token={user.token}")
-    await expect(composer(page)).to_be_visible()
-    return user
-
-
-def composer(page: Page) -> Locator:
-    return page.get_by_role("textbox", name="Message")
-
-
-def button(page: Page, name: str) -> Locator:
-    return page.get_by_role("button", name=name, exact=True)
-
-
-def replies(page: Page) -> Locator:
-    return page.get_by_role("group", name="Assistant")
-
-
-async def send(page: Page, text: str) -> None:
-    await composer(page).fill(text)
-    await page.keyboard.press("Enter")
 
 
 async def test_a_link_signs_in_until_it_is_revoked(page: Page, chats: Chats) -> None:
@@ -550,13 +487,6 @@ async def test_a_message_is_neither_lost_nor_doubled(page: Page, chats: Chats) -
 
 
 BUSY = {"code": "TooBusy", "message": "The service is busy right now.", "definite": False}
-
-
-async def hold_posts(page: Page) -> asyncio.Queue[Route]:
-    """Return a queue of the page's posts, which wait until the test answers them."""
-    posts: asyncio.Queue[Route] = asyncio.Queue()
-    await page.route("**/messages", lambda route: posts.put_nowait(route))
-    return posts
 
 
 async def test_a_typed_stop_does_not_wait_for_an_earlier_message(page: Page, chats: Chats) -> None:
