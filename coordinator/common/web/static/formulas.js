@@ -1,5 +1,6 @@
-// Rules for markdown-it that keep formulas, paths and regular expressions as they were written.
+// Rules for markdown-it that keep formulas as they were written.
 // The channels have the same rules in worker_agent/channels/formatting/formulas.py.
+import { anyOf } from "./backslashes.js";
 
 const CLOSING_OF = { $$: "$$", "\\[": "\\]" };
 // No search passes the next opening of its kind, which keeps the time linear.
@@ -8,12 +9,10 @@ const VERBATIM_FORMS = [
   /\\\[(?:(?!\\\[)[^`])*?\\\]/,
   /\$\$(?=[^$]*[\\^_])[^$`]+\$\$/, // Without TeX between them, dollar signs are prices.
   /\$(?=[^$]*[\\^_])[^$`\s][^$`\n]*(?<![\s\\])\$(?![0-9A-Za-z])/,
-  /\\[\\{},;:%^?/="'@]/, // These are no markup, so nobody means to escape them.
-  /(?<![0-9])\\[.()]/, // After a number, it keeps a list from starting.
 ];
-const VERBATIM = new RegExp(VERBATIM_FORMS.map((each) => each.source).join("|"), "y");
+const VERBATIM = anyOf(VERBATIM_FORMS, "y");
 
-/** Take a formula, or a backslash that escapes no markup, as text. */
+/** Take a formula as text. */
 export function inlineFormula(state, isSilent) {
   VERBATIM.lastIndex = state.pos;
   const match = VERBATIM.exec(state.src);

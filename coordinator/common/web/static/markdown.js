@@ -4,6 +4,7 @@
 import { linkNote, parser, SAFE_URL } from "./parser.js";
 import { patchChildren } from "./patch.js";
 import { Reveal, roundUpToGrapheme } from "./reveal.js";
+import { makeScrollable } from "./scrolling_table.js";
 import DOMPurify from "./vendor/dompurify/purify.es.mjs";
 import { html } from "./vendor/lit-html/lit-html.js";
 
@@ -25,7 +26,8 @@ function toFragment(text) {
     Object.assign(link, { target: "_blank", rel: "noopener noreferrer", title: link.href });
     link.after(linkNote(link.textContent, link.getAttribute("href") ?? ""));
   }
-  for (const scrollable of fragment.querySelectorAll("pre code, table")) scrollable.tabIndex = 0;
+  for (const scrollable of fragment.querySelectorAll("pre code")) scrollable.tabIndex = 0;
+  fragment.querySelectorAll("table").forEach(makeScrollable);
   for (const item of fragment.querySelectorAll("li")) {
     if (item.value > HANGING_NUMBER_MAX) item.className = "long-number";
   }

@@ -1,13 +1,16 @@
 // Parse a model's Markdown so that no character of a number, a name or an address is lost.
-// The channels follow the same rules, and tests/support/markdown_cases.py holds both to them.
+// tests/support/markdown_cases.py has the cases that the channels must show in the same way.
+import { literalMarkup } from "./backslashes.js";
 import { blockFormula, inlineFormula } from "./formulas.js";
+import { refitRows } from "./rows.js";
 import MarkdownIt from "./vendor/markdown-it/markdown-it.esm.min.mjs";
 
 export const SAFE_URL = /^(https?:\/\/|mailto:)/i;
 const LINE_BREAK = /<br ?\/?>/i;
 // What precedes a * or _ in a formula, a path or a URL. The letters are Latin, Greek and Cyrillic only, because
 // Chinese has no spaces around emphasis.
-const WORD_END = /[A-Za-z0-9\u00c0-\u052f/=)\]%°²³€]$/;
+const WORD_END = /[A-Za-z0-9\u00c0-\u052f/\\=)\]%°²³€]$/;
+const EXTENSION_START = /^\.(?!\.)/;
 
 export const parser = new MarkdownIt({ html: false, linkify: true, breaks: true });
 const { escapeHtml } = parser.utils;
@@ -15,6 +18,8 @@ parser.validateLink = (url) => SAFE_URL.test(url);
 parser.disable("reference"); // It would hide a list of sources.
 parser.block.ruler.after("fence", "formula", blockFormula, { alt: ["paragraph"] });
 parser.inline.ruler.before("escape", "formula", inlineFormula);
+parser.inline.ruler.after("formula", "literal_markup", literalMarkup);
+parser.core.ruler.after("block", "refit_rows", refitRows);
 parser.core.ruler.push("literal_markers", (state) => state.tokens.forEach(keepLiteralMarkers));
 parser.core.ruler.push("cell_breaks", breakCells);
 parser.renderer.rules.image = imageAsLink;
@@ -41,9 +46,12 @@ function siteOf(url) {
 function keepLiteralMarkers(block) {
   const openings = [];
   let textBefore = "";
-  for (const token of block.children ?? []) {
+  const tokens = block.children ?? [];
+  for (const [index, token] of tokens.entries()) {
     if (["em_open", "strong_open"].includes(token.type)) {
-      const isLiteral = token.markup === "__" || WORD_END.test(textBefore.slice(-1));
+      // As in ".*" and "*.py".
+      const isWildcard = token.markup === "*" && (textBefore.endsWith(".") || EXTENSION_START.test(tokens[index + 1].content));
+      const isLiteral = isWildcard || token.markup === "__" || WORD_END.test(textBefore.slice(-1));
       openings.push({ opening: token, isLiteral });
     } else if (["em_close", "strong_close"].includes(token.type)) {
       const { opening, isLiteral } = openings.pop();
