@@ -368,6 +368,8 @@ class Launch(Record, proto="types.Launch"):
     timeout_without_lease_s: float = 0.0
     """If no retry can follow this attempt, its timeout: it may run for that long even without its worker's lease.
     0 if it is stopped when that lease ends."""
+    task_id: str = ""
+    """The task that it has submitted, if any. Recorded since cluster version 3."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1237,6 +1239,29 @@ class GatewayStatus(Record, proto="session.GatewayStatus"):
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class ProblemSubject(Record, proto="cluster.ProblemSubject"):
+    """Something that a problem names."""
+
+    kind: str = ""
+    """"master", "worker", "cron_job", "alert" (a rule), "app", "pool" (its tasks) or "pool_scaling". A later
+    release may add kinds."""
+    id: str = ""
+    """Its id or name."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
+class StatusProblem(Record, proto="cluster.StatusProblem"):
+    """One problem of the cluster."""
+
+    text: str = ""
+    """What is wrong, and what to do."""
+    is_critical: bool = False
+    """True if work or data is at risk now."""
+    subjects: Sequence[ProblemSubject] = field(default_factory=list)
+    """What the text names; at most five of each kind."""
+
+
+@dataclass(frozen=True, kw_only=True, repr=False, eq=False)
 class GetStatusResponse(Record, proto="cluster.GetStatusResponse"):
     """A summary of the cluster."""
 
@@ -1300,6 +1325,8 @@ class GetStatusResponse(Record, proto="cluster.GetStatusResponse"):
     machines, such as containers, never can."""
     gateways: Mapping[str, GatewayStatus] = field(default_factory=dict)
     """By worker id, the gateway processes of the connected workers."""
+    problem_details: Sequence[StatusProblem] = field(default_factory=list)
+    """The problems as records, except for those that may name a user. A master of release 0.1.0 sends none."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)
@@ -1620,6 +1647,8 @@ class CronJobView(Record, proto="cron.CronJobView"):
     """The oldest due time that is waiting for an available worker, if any."""
     starved_reason: str = ""
     """Why no worker is available. Set only with starved_since_unix_ms."""
+    failure: Launch = field(default_factory=Launch._absent)
+    """The latest launch that failed, timed out or was lost, unless a later one has succeeded. It has no output."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

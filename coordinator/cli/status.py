@@ -9,36 +9,35 @@ from pathlib import Path
 import click
 
 from coordinator.api import records
-from coordinator.cli.diagnosis.checks import evaluate
+from coordinator.cli.diagnosis.checks import evaluate, verdict_of
 from coordinator.cli.diagnosis.output import show_findings
 from coordinator.cli.diagnosis.report import build_report, write_report
 from coordinator.cli.diagnosis.survey import take_survey
 from coordinator.cli.masters import masters_table
+from coordinator.cli.verdict import Verdict, evaluate_health
 from coordinator.client import ClusterClient, PoolSummary
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import RunnableGroup, Session, pass_session
 from coordinator.common.console.table import facts, paragraph
 from coordinator.common.model.errors import CoordinatorError, Expired, NoLeader, NotLeader, Overloaded
-from coordinator.common.model.findings import describe_incomplete
 from coordinator.common.model.formatting import format_names
 
 NOTABLE_UTILIZATION_PERCENT = 70
 
 
-def _problem_lines(response: records.GetStatusResponse) -> list[str]:
+def _problem_lines(response: records.GetStatusResponse, verdict: Verdict) -> list[str]:
     """Return the problems and notes, followed by an empty line if there are any."""
-    critical = response.critical_problems
-    warnings = [paragraph(problem, "critical: ") for problem in response.problems[:critical]]
+    warnings = [paragraph(problem.text, "critical: ") for problem in verdict.critical]
     warnings += [paragraph(line, "app error: ") for line in _describe_app_errors(response.app_errors)]
-    warnings += [paragraph(problem, "warning: ") for problem in response.problems[critical:]]
+    warnings += [paragraph(problem.text, "warning: ") for problem in verdict.problems if not problem.is_critical]
     warnings += [paragraph(gap, "warning: ") for gap in response.confinement_gaps]
     warnings += [paragraph(line, "in progress: ") for line in response.progress]
     warnings += [paragraph(line, "note: ") for line in response.notes]
     return [*warnings, ""] if warnings else []
 
 
-def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary] = ()) -> str:
+def status_text(response: records.GetStatusResponse, verdict: Verdict, pools: Sequence[PoolSummary] = ()) -> str:
     """Format the status, with the problems first."""
     states = ", ".join(f"{count} {state}" for state, count in sorted(response.nodes_by_state.items()) if count)
     shards = f"{response.shards}, {response.settings.replicas} replicas each"
@@ -59,12 +58,7 @@ def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary
             "cluster",
             f"{response.cluster_name} ({response.cluster_id})" if response.cluster_id else response.cluster_name,
         ),
-        (
-            "health",
-            f"{len(response.problems)} problem(s), {response.critical_problems} critical, see above"
-            if response.problems
-            else "good, no problems",
-        ),
+        ("health", verdict.headline),
         ("leader", f"{response.leader_id or 'none'}, term {response.term}, index {response.index}"),
         ("version", f"cluster version {response.cluster_version}"),
         ("workers", states or "none"),
@@ -76,7 +70,7 @@ def status_text(response: records.GetStatusResponse, pools: Sequence[PoolSummary
         *([("tasks", _tasks_text(pools))] if pools else []),
         ("last change", local_time(response.time_unix_ms)),
     ]
-    return join_lines(*_problem_lines(response), facts(pairs), "", masters_table(response.masters))
+    return join_lines(*_problem_lines(response, verdict), facts(pairs), "", masters_table(response.masters))
 
 
 def _gateways_text(gateways: Mapping[str, records.GatewayStatus]) -> str:
@@ -123,7 +117,9 @@ def _tasks_text(pools: Sequence[PoolSummary]) -> str:
 def status(session: Session) -> int:
     """Show the cluster's problems and resources, or check every daemon.
 
-    Lists the problems first, including the alerts: critical ones before warnings, and causes before symptoms.
+    Lists the problems first, including the alerts: critical ones before warnings, and causes before symptoms. The line
+    `health` sums them up, as `status check` and the dashboard do. High load is a problem once its alert fires.
+
     If there is no leader, shows one master's view with a warning and exits with status 1. It also exits with 1 if the
     app cannot start on some worker, and shows an operator the error. Otherwise the status is 0, even with problems, so
     a script should use `status check`, or read `critical_problems` from the JSON.
@@ -131,7 +127,7 @@ def status(session: Session) -> int:
     \b
     Examples:
       clusterctl status
-      clusterctl status -o json | jq '.problems'
+      clusterctl status -o json | jq '.problem_details'
     """
     if click.get_current_context().invoked_subcommand:
         return 0
@@ -164,24 +160,31 @@ def check(session: Session, report_path: Path | None) -> int:
         write_report(report_path, build_report(survey, findings))
         advice = "It can name your machines, apps, pools and paths, so read it before you share it."
         echo(f"Wrote {report_path}. {advice}", err=True)
-    return show_findings(session, findings, heading=_problem_lines(survey.status))
+    return show_findings(session, findings, heading=_problem_lines(survey.status, verdict_of(survey)))
 
 
 def _summarize(session: Session) -> int:
     client = session.client(ClusterClient)
+    error = ""
     try:
-        response, exit_status = client.status(), 0
-    except (NoLeader, NotLeader, Expired, Overloaded) as error:
-        response, exit_status = client.status(stale=True), 1
-        problems = [f"{error}; showing one master's view, which may be stale", *response.problems]
-        response = replace(response, problems=problems, critical_problems=response.critical_problems + 1)
+        response = client.status()
+    except (NoLeader, NotLeader, Expired, Overloaded) as failure:
+        error = str(failure)
+        response = client.status(stale=True)
     pools: list[PoolSummary] = []
+    pools_error = ""
     if response.pools:  # Only the dispatchers know the state of the queues.
         try:
             pools = client.pools.list()
-        except CoordinatorError as error:
-            response = replace(response, problems=[*response.problems, f"cannot read the task pools: {error}"])
-    if pools and pools[0].silent_shards:
-        response = replace(response, problems=[*response.problems, describe_incomplete(pools[0].silent_shards)])
-    session.show(response, lambda: status_text(response, pools))
-    return 1 if response.app_errors else exit_status
+        except CoordinatorError as failure:
+            pools_error = str(failure)
+    silent_shards = pools[0].silent_shards if pools else ()
+    verdict = evaluate_health(response, error=error, pools_error=pools_error, silent_shards=silent_shards)
+    document = replace(
+        response,
+        problems=[problem.text for problem in verdict.problems],
+        critical_problems=len(verdict.critical),
+        problem_details=verdict.problems,
+    )
+    session.show(document, lambda: status_text(response, verdict, pools))
+    return 1 if error or response.app_errors else 0

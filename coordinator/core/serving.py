@@ -21,6 +21,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.feature_list import load_parts
 from coordinator.common.model import Clock, WallMs
 from coordinator.common.model.errors import NotLeader
+from coordinator.common.model.problem import ProblemSubject
 from coordinator.core.machine.state import State, Transition
 from coordinator.core.placement.plan import Plan
 
@@ -32,8 +33,10 @@ class Problem(NamedTuple):
     """One line of `clusterctl status`: what is wrong, and what to do."""
 
     text: str
-    is_critical: bool
+    is_critical: bool = False
     """Work or data is at risk now."""
+    subjects: tuple[ProblemSubject, ...] = ()
+    """What the text names."""
 
 
 class Master(Protocol):
@@ -196,8 +199,8 @@ class ServerPart:
     check_constraints: Callable[[types_pb2.Node, WorkerConstraints, State], None] = lambda node, allowed, state: None
     """Raises Forbidden if a worker that opens a session contradicts the constraints of its certificate."""
     register_metrics: Callable[[MetricsContext], None] = lambda context: None
-    problems: Callable[[State, WallMs], Iterable[str]] = lambda state, now_ms: ()
-    """Returns warnings for `clusterctl status`."""
+    problems: Callable[[State, WallMs], Iterable[Problem]] = lambda state, now_ms: ()
+    """Returns warnings for `clusterctl status` that follow from the replicated state."""
     diagnose: Callable[[Master, State], Iterable[Problem]] = lambda master, state: ()
     """Returns problems that have a severity or depend on metrics, causes before their symptoms."""
     notes: Callable[[Master, State], Iterable[str]] = lambda master, state: ()

@@ -33,21 +33,30 @@ _LAUNCH_STATES = {
 
 
 def launch_task(
-    tasks: AsyncTasksClient, router: TaskRouter, dispatch: session_pb2.LaunchDispatch, write: Callable[[bytes], None]
+    tasks: AsyncTasksClient,
+    router: TaskRouter,
+    dispatch: session_pb2.LaunchDispatch,
+    write: Callable[[bytes], None],
+    on_submitted: Callable[[str], None],
 ) -> SubmittedTask:
-    """Begin a launch of a job that has a task. `write` takes its output."""
+    """Begin a launch of a job that has a task. `write` takes its output, and `on_submitted` the task's id."""
     if dispatch.spec.fan_out:
         return LoopLaunch(router, dispatch.spec)
-    return TaskLaunch(tasks, dispatch, write)
+    return TaskLaunch(tasks, dispatch, write, on_submitted)
 
 
 class TaskLaunch:
     """Submits a launch's task as soon as it is created, and watches it until `close`."""
 
     def __init__(
-        self, tasks: AsyncTasksClient, dispatch: session_pb2.LaunchDispatch, write: Callable[[bytes], None]
+        self,
+        tasks: AsyncTasksClient,
+        dispatch: session_pb2.LaunchDispatch,
+        write: Callable[[bytes], None],
+        on_submitted: Callable[[str], None],
     ) -> None:
         self._write = write
+        self._on_submitted = on_submitted
         self._submission = asyncio.create_task(_submit(tasks, dispatch))
         self.outcome = asyncio.create_task(self._watch())
         """Resolves to the launch's final state and reason."""
@@ -69,6 +78,7 @@ class TaskLaunch:
     async def _watch(self) -> tuple[types_pb2.LaunchState.ValueType, str]:
         try:
             handle = await self._submission
+            self._on_submitted(handle.id)
             self._write(f"task {handle.id}\n".encode())
             task = await handle.wait(load=False)
         except CoordinatorError as error:

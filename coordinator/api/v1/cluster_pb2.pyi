@@ -441,6 +441,66 @@ class GetStatusRequest(_message.Message):
 Global___GetStatusRequest: _TypeAlias = GetStatusRequest  # noqa: Y015
 
 @_typing.final
+class ProblemSubject(_message.Message):
+    """Something that a problem names."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """"master", "worker", "cron_job", "alert" (a rule), "app", "pool" (its tasks) or "pool_scaling". A later release may
+    add kinds.
+    """
+    id: _builtins.str
+    """Its id or name."""
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "kind", b"kind"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProblemSubject: _TypeAlias = ProblemSubject  # noqa: Y015
+
+@_typing.final
+class StatusProblem(_message.Message):
+    """One problem of the cluster."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEXT_FIELD_NUMBER: _builtins.int
+    IS_CRITICAL_FIELD_NUMBER: _builtins.int
+    SUBJECTS_FIELD_NUMBER: _builtins.int
+    text: _builtins.str
+    """What is wrong, and what to do."""
+    is_critical: _builtins.bool
+    """True if work or data is at risk now."""
+    @_builtins.property
+    def subjects(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProblemSubject]:
+        """What the text names; at most five of each kind."""
+
+    def __init__(
+        self,
+        *,
+        text: _builtins.str = ...,
+        is_critical: _builtins.bool = ...,
+        subjects: _abc.Iterable[Global___ProblemSubject] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_critical", b"is_critical", "subjects", b"subjects", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StatusProblem: _TypeAlias = StatusProblem  # noqa: Y015
+
+@_typing.final
 class GetStatusResponse(_message.Message):
     """A summary of the cluster."""
 
@@ -536,6 +596,7 @@ class GetStatusResponse(_message.Message):
     PROBLEMS_NAMING_USERS_FIELD_NUMBER: _builtins.int
     CONFINEMENT_GAPS_FIELD_NUMBER: _builtins.int
     GATEWAYS_FIELD_NUMBER: _builtins.int
+    PROBLEM_DETAILS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster id."""
     cluster_name: _builtins.str
@@ -616,6 +677,10 @@ class GetStatusResponse(_message.Message):
     def gateways(self) -> _containers.MessageMap[_builtins.str, _session_pb2.GatewayStatus]:
         """By worker id, the gateway processes of the connected workers."""
 
+    @_builtins.property
+    def problem_details(self) -> _containers.RepeatedCompositeFieldContainer[Global___StatusProblem]:
+        """The problems as records, except for those that may name a user. A master of release 0.1.0 sends none."""
+
     def __init__(
         self,
         *,
@@ -648,10 +713,11 @@ class GetStatusResponse(_message.Message):
         problems_naming_users: _abc.Iterable[_builtins.str] | None = ...,
         confinement_gaps: _abc.Iterable[_builtins.str] | None = ...,
         gateways: _abc.Mapping[_builtins.str, _session_pb2.GatewayStatus] | None = ...,
+        problem_details: _abc.Iterable[Global___StatusProblem] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_errors", b"app_errors", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version", b"cluster_version", "confinement_gaps", b"confinement_gaps", "copies_min", b"copies_min", "critical_problems", b"critical_problems", "gateways", b"gateways", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "master_failures_survived", b"master_failures_survived", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "notes", b"notes", "pools", b"pools", "problems", b"problems", "problems_naming_users", b"problems_naming_users", "progress", b"progress", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms", "worker_failures_survived", b"worker_failures_survived"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_errors", b"app_errors", "cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version", b"cluster_version", "confinement_gaps", b"confinement_gaps", "copies_min", b"copies_min", "critical_problems", b"critical_problems", "gateways", b"gateways", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "master_failures_survived", b"master_failures_survived", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "notes", b"notes", "pools", b"pools", "problem_details", b"problem_details", "problems", b"problems", "problems_naming_users", b"problems_naming_users", "progress", b"progress", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms", "worker_failures_survived", b"worker_failures_survived"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1941,6 +1941,7 @@ class StartLaunch(_message.Message):
     SCHEDULED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     STARTED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     """The job."""
     scheduled_at_unix_ms: _builtins.int
@@ -1949,6 +1950,8 @@ class StartLaunch(_message.Message):
     """Refused unless this is the current attempt."""
     started_unix_ms: _builtins.int
     """When the process started, by the worker's wall clock."""
+    task_id: _builtins.str
+    """The task that the launch has submitted, if that is known. Since cluster version 3."""
     def __init__(
         self,
         *,
@@ -1956,10 +1959,11 @@ class StartLaunch(_message.Message):
         scheduled_at_unix_ms: _builtins.int = ...,
         attempt: _builtins.int = ...,
         started_unix_ms: _builtins.int = ...,
+        task_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "job_id", b"job_id", "scheduled_at_unix_ms", b"scheduled_at_unix_ms", "started_unix_ms", b"started_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "job_id", b"job_id", "scheduled_at_unix_ms", b"scheduled_at_unix_ms", "started_unix_ms", b"started_unix_ms", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1981,6 +1985,7 @@ class FinishLaunch(_message.Message):
     EXIT_STATUS_FIELD_NUMBER: _builtins.int
     OUTPUT_FIELD_NUMBER: _builtins.int
     RETRY_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     """The job."""
     scheduled_at_unix_ms: _builtins.int
@@ -2001,6 +2006,8 @@ class FinishLaunch(_message.Message):
     """The tail of its output; bounded."""
     retry_at_unix_ms: _builtins.int
     """FAILED, TIMED_OUT and LOST: when the next attempt may begin; 0 to end the launch."""
+    task_id: _builtins.str
+    """The task that the launch has submitted, if any. Since cluster version 3."""
     def __init__(
         self,
         *,
@@ -2014,10 +2021,11 @@ class FinishLaunch(_message.Message):
         exit_status: _builtins.int = ...,
         output: _builtins.bytes = ...,
         retry_at_unix_ms: _builtins.int = ...,
+        task_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "exit_status", b"exit_status", "finished_unix_ms", b"finished_unix_ms", "job_id", b"job_id", "output", b"output", "reason", b"reason", "retry_at_unix_ms", b"retry_at_unix_ms", "scheduled_at_unix_ms", b"scheduled_at_unix_ms", "started_unix_ms", b"started_unix_ms", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "exit_status", b"exit_status", "finished_unix_ms", b"finished_unix_ms", "job_id", b"job_id", "output", b"output", "reason", b"reason", "retry_at_unix_ms", b"retry_at_unix_ms", "scheduled_at_unix_ms", b"scheduled_at_unix_ms", "started_unix_ms", b"started_unix_ms", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

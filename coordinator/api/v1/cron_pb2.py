@@ -26,7 +26,7 @@ from coordinator.api.v1 import cluster_pb2 as coordinator_dot_api_dot_v1_dot_clu
 from coordinator.api.v1 import types_pb2 as coordinator_dot_api_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63oordinator/api/v1/cron.proto\x12\x0e\x63oordinator.v1\x1a coordinator/api/v1/cluster.proto\x1a\x1e\x63oordinator/api/v1/types.proto\"\xe3\x02\n\x0b\x43ronJobView\x12$\n\x03job\x18\x01 \x01(\x0b\x32\x17.coordinator.v1.CronJob\x12\x14\n\x0cnext_unix_ms\x18\x02 \x03(\x03\x12+\n\x06latest\x18\x03 \x01(\x0b\x32\x16.coordinator.v1.LaunchH\x00\x88\x01\x01\x12\x0f\n\x07running\x18\x04 \x01(\r\x12\x0f\n\x07waiting\x18\x05 \x01(\r\x12\x18\n\x0blateness_ms\x18\x06 \x01(\x03H\x01\x88\x01\x01\x12/\n\nlast_ended\x18\x07 \x01(\x0b\x32\x16.coordinator.v1.LaunchH\x02\x88\x01\x01\x12\"\n\x15starved_since_unix_ms\x18\x08 \x01(\x03H\x03\x88\x01\x01\x12\x16\n\x0estarved_reason\x18\t \x01(\tB\t\n\x07_latestB\x0e\n\x0c_lateness_msB\r\n\x0b_last_endedB\x18\n\x16_starved_since_unix_ms\"a\n\x0fListJobsRequest\x12\x30\n\x0b\x63onsistency\x18\x01 \x01(\x0e\x32\x1b.coordinator.v1.Consistency\x12\x0e\n\x06job_id\x18\x02 \x01(\t\x12\x0c\n\x04next\x18\x03 \x01(\r\"R\n\x10ListJobsResponse\x12)\n\x04jobs\x18\x01 \x03(\x0b\x32\x1b.coordinator.v1.CronJobView\x12\x13\n\x0b\x63ron_paused\x18\x02 \x01(\x08\"\x82\x01\n\x10\x41pplyJobsRequest\x12)\n\x04jobs\x18\x01 \x03(\x0b\x32\x1b.coordinator.v1.CronJobSpec\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x12\n\nrequest_id\x18\x03 \x01(\t\x12\r\n\x05prune\x18\x04 \x01(\x08\x12\x0f\n\x07job_set\x18\x05 \x01(\t\"N\n\x0eJobFieldChange\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\r\n\x05\x66ield\x18\x02 \x01(\t\x12\x0e\n\x06\x62\x65\x66ore\x18\x03 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\t\"\x9c\x01\n\x11\x41pplyJobsResponse\x12\x0f\n\x07\x63reated\x18\x01 \x03(\t\x12\x0f\n\x07\x63hanged\x18\x02 \x03(\t\x12\x11\n\tunchanged\x18\x03 \x03(\t\x12\x0f\n\x07\x64\x65leted\x18\x04 \x03(\t\x12/\n\x07\x63hanges\x18\x05 \x03(\x0b\x32\x1e.coordinator.v1.JobFieldChange\x12\x10\n\x08warnings\x18\x06 \x03(\t\"6\n\x10\x44\x65leteJobRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x13\n\x11\x44\x65leteJobResponse\"I\n\x13SetJobPausedRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x0e\n\x06paused\x18\x02 \x01(\x08\x12\x12\n\nrequest_id\x18\x03 \x01(\t\"\x16\n\x14SetJobPausedResponse\"d\n\x11TriggerJobRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\r\n\x05\x66orce\x18\x03 \x01(\x08\x12\x1c\n\x14scheduled_at_unix_ms\x18\x04 \x01(\x03\"\xa5\x01\n\x12TriggerJobResponse\x12\x1c\n\x14scheduled_at_unix_ms\x18\x01 \x01(\x03\x12\x41\n\x08left_out\x18\x02 \x03(\x0b\x32/.coordinator.v1.TriggerJobResponse.LeftOutEntry\x1a.\n\x0cLeftOutEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"i\n\x15\x43\x61ncelLaunchesRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\"B\n\x16\x43\x61ncelLaunchesResponse\x12(\n\x08launches\x18\x01 \x03(\x0b\x32\x16.coordinator.v1.Launch\"\xba\x01\n\x13ListLaunchesRequest\x12\x30\n\x0b\x63onsistency\x18\x01 \x01(\x0e\x32\x1b.coordinator.v1.Consistency\x12\x0e\n\x06job_id\x18\x02 \x01(\t\x12\x0e\n\x06latest\x18\x03 \x01(\r\x12\x0e\n\x06missed\x18\x04 \x01(\x08\x12\x15\n\rsince_unix_ms\x18\x05 \x01(\x03\x12\x13\n\x0bomit_output\x18\x06 \x01(\x08\x12\x15\n\runtil_unix_ms\x18\x07 \x01(\x03\"q\n\x14ListLaunchesResponse\x12(\n\x08launches\x18\x01 \x03(\x0b\x32\x16.coordinator.v1.Launch\x12\x16\n\x0ewithout_output\x18\x02 \x01(\r\x12\x17\n\x0foutput_redacted\x18\x03 \x01(\x08\x32\xf6\x04\n\x0b\x43ronService\x12R\n\x08ListJobs\x12\x1f.coordinator.v1.ListJobsRequest\x1a .coordinator.v1.ListJobsResponse\"\x03\x90\x02\x01\x12P\n\tApplyJobs\x12 .coordinator.v1.ApplyJobsRequest\x1a!.coordinator.v1.ApplyJobsResponse\x12P\n\tDeleteJob\x12 .coordinator.v1.DeleteJobRequest\x1a!.coordinator.v1.DeleteJobResponse\x12Y\n\x0cSetJobPaused\x12#.coordinator.v1.SetJobPausedRequest\x1a$.coordinator.v1.SetJobPausedResponse\x12S\n\nTriggerJob\x12!.coordinator.v1.TriggerJobRequest\x1a\".coordinator.v1.TriggerJobResponse\x12_\n\x0e\x43\x61ncelLaunches\x12%.coordinator.v1.CancelLaunchesRequest\x1a&.coordinator.v1.CancelLaunchesResponse\x12^\n\x0cListLaunches\x12#.coordinator.v1.ListLaunchesRequest\x1a$.coordinator.v1.ListLaunchesResponse\"\x03\x90\x02\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63oordinator/api/v1/cron.proto\x12\x0e\x63oordinator.v1\x1a coordinator/api/v1/cluster.proto\x1a\x1e\x63oordinator/api/v1/types.proto\"\x9d\x03\n\x0b\x43ronJobView\x12$\n\x03job\x18\x01 \x01(\x0b\x32\x17.coordinator.v1.CronJob\x12\x14\n\x0cnext_unix_ms\x18\x02 \x03(\x03\x12+\n\x06latest\x18\x03 \x01(\x0b\x32\x16.coordinator.v1.LaunchH\x00\x88\x01\x01\x12\x0f\n\x07running\x18\x04 \x01(\r\x12\x0f\n\x07waiting\x18\x05 \x01(\r\x12\x18\n\x0blateness_ms\x18\x06 \x01(\x03H\x01\x88\x01\x01\x12/\n\nlast_ended\x18\x07 \x01(\x0b\x32\x16.coordinator.v1.LaunchH\x02\x88\x01\x01\x12\"\n\x15starved_since_unix_ms\x18\x08 \x01(\x03H\x03\x88\x01\x01\x12\x16\n\x0estarved_reason\x18\t \x01(\t\x12,\n\x07\x66\x61ilure\x18\n \x01(\x0b\x32\x16.coordinator.v1.LaunchH\x04\x88\x01\x01\x42\t\n\x07_latestB\x0e\n\x0c_lateness_msB\r\n\x0b_last_endedB\x18\n\x16_starved_since_unix_msB\n\n\x08_failure\"a\n\x0fListJobsRequest\x12\x30\n\x0b\x63onsistency\x18\x01 \x01(\x0e\x32\x1b.coordinator.v1.Consistency\x12\x0e\n\x06job_id\x18\x02 \x01(\t\x12\x0c\n\x04next\x18\x03 \x01(\r\"R\n\x10ListJobsResponse\x12)\n\x04jobs\x18\x01 \x03(\x0b\x32\x1b.coordinator.v1.CronJobView\x12\x13\n\x0b\x63ron_paused\x18\x02 \x01(\x08\"\x82\x01\n\x10\x41pplyJobsRequest\x12)\n\x04jobs\x18\x01 \x03(\x0b\x32\x1b.coordinator.v1.CronJobSpec\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x12\n\nrequest_id\x18\x03 \x01(\t\x12\r\n\x05prune\x18\x04 \x01(\x08\x12\x0f\n\x07job_set\x18\x05 \x01(\t\"N\n\x0eJobFieldChange\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\r\n\x05\x66ield\x18\x02 \x01(\t\x12\x0e\n\x06\x62\x65\x66ore\x18\x03 \x01(\t\x12\r\n\x05\x61\x66ter\x18\x04 \x01(\t\"\x9c\x01\n\x11\x41pplyJobsResponse\x12\x0f\n\x07\x63reated\x18\x01 \x03(\t\x12\x0f\n\x07\x63hanged\x18\x02 \x03(\t\x12\x11\n\tunchanged\x18\x03 \x03(\t\x12\x0f\n\x07\x64\x65leted\x18\x04 \x03(\t\x12/\n\x07\x63hanges\x18\x05 \x03(\x0b\x32\x1e.coordinator.v1.JobFieldChange\x12\x10\n\x08warnings\x18\x06 \x03(\t\"6\n\x10\x44\x65leteJobRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\"\x13\n\x11\x44\x65leteJobResponse\"I\n\x13SetJobPausedRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x0e\n\x06paused\x18\x02 \x01(\x08\x12\x12\n\nrequest_id\x18\x03 \x01(\t\"\x16\n\x14SetJobPausedResponse\"d\n\x11TriggerJobRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\r\n\x05\x66orce\x18\x03 \x01(\x08\x12\x1c\n\x14scheduled_at_unix_ms\x18\x04 \x01(\x03\"\xa5\x01\n\x12TriggerJobResponse\x12\x1c\n\x14scheduled_at_unix_ms\x18\x01 \x01(\x03\x12\x41\n\x08left_out\x18\x02 \x03(\x0b\x32/.coordinator.v1.TriggerJobResponse.LeftOutEntry\x1a.\n\x0cLeftOutEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"i\n\x15\x43\x61ncelLaunchesRequest\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\"B\n\x16\x43\x61ncelLaunchesResponse\x12(\n\x08launches\x18\x01 \x03(\x0b\x32\x16.coordinator.v1.Launch\"\xe7\x01\n\x13ListLaunchesRequest\x12\x30\n\x0b\x63onsistency\x18\x01 \x01(\x0e\x32\x1b.coordinator.v1.Consistency\x12\x0e\n\x06job_id\x18\x02 \x01(\t\x12\x0e\n\x06latest\x18\x03 \x01(\r\x12\x0e\n\x06missed\x18\x04 \x01(\x08\x12\x15\n\rsince_unix_ms\x18\x05 \x01(\x03\x12\x13\n\x0bomit_output\x18\x06 \x01(\x08\x12\x15\n\runtil_unix_ms\x18\x07 \x01(\x03\x12+\n\x06states\x18\x08 \x03(\x0e\x32\x1b.coordinator.v1.LaunchState\"q\n\x14ListLaunchesResponse\x12(\n\x08launches\x18\x01 \x03(\x0b\x32\x16.coordinator.v1.Launch\x12\x16\n\x0ewithout_output\x18\x02 \x01(\r\x12\x17\n\x0foutput_redacted\x18\x03 \x01(\x08\x32\xf6\x04\n\x0b\x43ronService\x12R\n\x08ListJobs\x12\x1f.coordinator.v1.ListJobsRequest\x1a .coordinator.v1.ListJobsResponse\"\x03\x90\x02\x01\x12P\n\tApplyJobs\x12 .coordinator.v1.ApplyJobsRequest\x1a!.coordinator.v1.ApplyJobsResponse\x12P\n\tDeleteJob\x12 .coordinator.v1.DeleteJobRequest\x1a!.coordinator.v1.DeleteJobResponse\x12Y\n\x0cSetJobPaused\x12#.coordinator.v1.SetJobPausedRequest\x1a$.coordinator.v1.SetJobPausedResponse\x12S\n\nTriggerJob\x12!.coordinator.v1.TriggerJobRequest\x1a\".coordinator.v1.TriggerJobResponse\x12_\n\x0e\x43\x61ncelLaunches\x12%.coordinator.v1.CancelLaunchesRequest\x1a&.coordinator.v1.CancelLaunchesResponse\x12^\n\x0cListLaunches\x12#.coordinator.v1.ListLaunchesRequest\x1a$.coordinator.v1.ListLaunchesResponse\"\x03\x90\x02\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,39 +40,39 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CRONSERVICE'].methods_by_name['ListLaunches']._loaded_options = None
   _globals['_CRONSERVICE'].methods_by_name['ListLaunches']._serialized_options = b'\220\002\001'
   _globals['_CRONJOBVIEW']._serialized_start=116
-  _globals['_CRONJOBVIEW']._serialized_end=471
-  _globals['_LISTJOBSREQUEST']._serialized_start=473
-  _globals['_LISTJOBSREQUEST']._serialized_end=570
-  _globals['_LISTJOBSRESPONSE']._serialized_start=572
-  _globals['_LISTJOBSRESPONSE']._serialized_end=654
-  _globals['_APPLYJOBSREQUEST']._serialized_start=657
-  _globals['_APPLYJOBSREQUEST']._serialized_end=787
-  _globals['_JOBFIELDCHANGE']._serialized_start=789
-  _globals['_JOBFIELDCHANGE']._serialized_end=867
-  _globals['_APPLYJOBSRESPONSE']._serialized_start=870
-  _globals['_APPLYJOBSRESPONSE']._serialized_end=1026
-  _globals['_DELETEJOBREQUEST']._serialized_start=1028
-  _globals['_DELETEJOBREQUEST']._serialized_end=1082
-  _globals['_DELETEJOBRESPONSE']._serialized_start=1084
-  _globals['_DELETEJOBRESPONSE']._serialized_end=1103
-  _globals['_SETJOBPAUSEDREQUEST']._serialized_start=1105
-  _globals['_SETJOBPAUSEDREQUEST']._serialized_end=1178
-  _globals['_SETJOBPAUSEDRESPONSE']._serialized_start=1180
-  _globals['_SETJOBPAUSEDRESPONSE']._serialized_end=1202
-  _globals['_TRIGGERJOBREQUEST']._serialized_start=1204
-  _globals['_TRIGGERJOBREQUEST']._serialized_end=1304
-  _globals['_TRIGGERJOBRESPONSE']._serialized_start=1307
-  _globals['_TRIGGERJOBRESPONSE']._serialized_end=1472
-  _globals['_TRIGGERJOBRESPONSE_LEFTOUTENTRY']._serialized_start=1426
-  _globals['_TRIGGERJOBRESPONSE_LEFTOUTENTRY']._serialized_end=1472
-  _globals['_CANCELLAUNCHESREQUEST']._serialized_start=1474
-  _globals['_CANCELLAUNCHESREQUEST']._serialized_end=1579
-  _globals['_CANCELLAUNCHESRESPONSE']._serialized_start=1581
-  _globals['_CANCELLAUNCHESRESPONSE']._serialized_end=1647
-  _globals['_LISTLAUNCHESREQUEST']._serialized_start=1650
-  _globals['_LISTLAUNCHESREQUEST']._serialized_end=1836
-  _globals['_LISTLAUNCHESRESPONSE']._serialized_start=1838
-  _globals['_LISTLAUNCHESRESPONSE']._serialized_end=1951
-  _globals['_CRONSERVICE']._serialized_start=1954
-  _globals['_CRONSERVICE']._serialized_end=2584
+  _globals['_CRONJOBVIEW']._serialized_end=529
+  _globals['_LISTJOBSREQUEST']._serialized_start=531
+  _globals['_LISTJOBSREQUEST']._serialized_end=628
+  _globals['_LISTJOBSRESPONSE']._serialized_start=630
+  _globals['_LISTJOBSRESPONSE']._serialized_end=712
+  _globals['_APPLYJOBSREQUEST']._serialized_start=715
+  _globals['_APPLYJOBSREQUEST']._serialized_end=845
+  _globals['_JOBFIELDCHANGE']._serialized_start=847
+  _globals['_JOBFIELDCHANGE']._serialized_end=925
+  _globals['_APPLYJOBSRESPONSE']._serialized_start=928
+  _globals['_APPLYJOBSRESPONSE']._serialized_end=1084
+  _globals['_DELETEJOBREQUEST']._serialized_start=1086
+  _globals['_DELETEJOBREQUEST']._serialized_end=1140
+  _globals['_DELETEJOBRESPONSE']._serialized_start=1142
+  _globals['_DELETEJOBRESPONSE']._serialized_end=1161
+  _globals['_SETJOBPAUSEDREQUEST']._serialized_start=1163
+  _globals['_SETJOBPAUSEDREQUEST']._serialized_end=1236
+  _globals['_SETJOBPAUSEDRESPONSE']._serialized_start=1238
+  _globals['_SETJOBPAUSEDRESPONSE']._serialized_end=1260
+  _globals['_TRIGGERJOBREQUEST']._serialized_start=1262
+  _globals['_TRIGGERJOBREQUEST']._serialized_end=1362
+  _globals['_TRIGGERJOBRESPONSE']._serialized_start=1365
+  _globals['_TRIGGERJOBRESPONSE']._serialized_end=1530
+  _globals['_TRIGGERJOBRESPONSE_LEFTOUTENTRY']._serialized_start=1484
+  _globals['_TRIGGERJOBRESPONSE_LEFTOUTENTRY']._serialized_end=1530
+  _globals['_CANCELLAUNCHESREQUEST']._serialized_start=1532
+  _globals['_CANCELLAUNCHESREQUEST']._serialized_end=1637
+  _globals['_CANCELLAUNCHESRESPONSE']._serialized_start=1639
+  _globals['_CANCELLAUNCHESRESPONSE']._serialized_end=1705
+  _globals['_LISTLAUNCHESREQUEST']._serialized_start=1708
+  _globals['_LISTLAUNCHESREQUEST']._serialized_end=1939
+  _globals['_LISTLAUNCHESRESPONSE']._serialized_start=1941
+  _globals['_LISTLAUNCHESRESPONSE']._serialized_end=2054
+  _globals['_CRONSERVICE']._serialized_start=2057
+  _globals['_CRONSERVICE']._serialized_end=2687
 # @@protoc_insertion_point(module_scope)

@@ -35,6 +35,7 @@ class CronJobView(_message.Message):
     LAST_ENDED_FIELD_NUMBER: _builtins.int
     STARVED_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     STARVED_REASON_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
     running: _builtins.int
     """Number of launches that are running, or due and dispatched."""
     waiting: _builtins.int
@@ -61,6 +62,10 @@ class CronJobView(_message.Message):
     def last_ended(self) -> _types_pb2.Launch:
         """The latest launch that ran and ended, if any, without its output."""
 
+    @_builtins.property
+    def failure(self) -> _types_pb2.Launch:
+        """The latest launch that failed, timed out or was lost, unless a later one has succeeded. It has no output."""
+
     def __init__(
         self,
         *,
@@ -73,11 +78,14 @@ class CronJobView(_message.Message):
         last_ended: _types_pb2.Launch | None = ...,
         starved_since_unix_ms: _builtins.int | None = ...,
         starved_reason: _builtins.str = ...,
+        failure: _types_pb2.Launch | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_ended", b"_last_ended", "_lateness_ms", b"_lateness_ms", "_latest", b"_latest", "_starved_since_unix_ms", b"_starved_since_unix_ms", "job", b"job", "last_ended", b"last_ended", "lateness_ms", b"lateness_ms", "latest", b"latest", "starved_since_unix_ms", b"starved_since_unix_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_failure", b"_failure", "_last_ended", b"_last_ended", "_lateness_ms", b"_lateness_ms", "_latest", b"_latest", "_starved_since_unix_ms", b"_starved_since_unix_ms", "failure", b"failure", "job", b"job", "last_ended", b"last_ended", "lateness_ms", b"lateness_ms", "latest", b"latest", "starved_since_unix_ms", b"starved_since_unix_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_ended", b"_last_ended", "_lateness_ms", b"_lateness_ms", "_latest", b"_latest", "_starved_since_unix_ms", b"_starved_since_unix_ms", "job", b"job", "last_ended", b"last_ended", "lateness_ms", b"lateness_ms", "latest", b"latest", "next_unix_ms", b"next_unix_ms", "running", b"running", "starved_reason", b"starved_reason", "starved_since_unix_ms", b"starved_since_unix_ms", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_failure", b"_failure", "_last_ended", b"_last_ended", "_lateness_ms", b"_lateness_ms", "_latest", b"_latest", "_starved_since_unix_ms", b"_starved_since_unix_ms", "failure", b"failure", "job", b"job", "last_ended", b"last_ended", "lateness_ms", b"lateness_ms", "latest", b"latest", "next_unix_ms", b"next_unix_ms", "running", b"running", "starved_reason", b"starved_reason", "starved_since_unix_ms", b"starved_since_unix_ms", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__failure: _TypeAlias = _typing.Literal["failure"]  # noqa: Y015
+    _WhichOneofArgType__failure: _TypeAlias = _typing.Literal["_failure", b"_failure"]  # noqa: Y015
     _WhichOneofReturnType__last_ended: _TypeAlias = _typing.Literal["last_ended"]  # noqa: Y015
     _WhichOneofArgType__last_ended: _TypeAlias = _typing.Literal["_last_ended", b"_last_ended"]  # noqa: Y015
     _WhichOneofReturnType__lateness_ms: _TypeAlias = _typing.Literal["lateness_ms"]  # noqa: Y015
@@ -86,6 +94,8 @@ class CronJobView(_message.Message):
     _WhichOneofArgType__latest: _TypeAlias = _typing.Literal["_latest", b"_latest"]  # noqa: Y015
     _WhichOneofReturnType__starved_since_unix_ms: _TypeAlias = _typing.Literal["starved_since_unix_ms"]  # noqa: Y015
     _WhichOneofArgType__starved_since_unix_ms: _TypeAlias = _typing.Literal["_starved_since_unix_ms", b"_starved_since_unix_ms"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__failure) -> _WhichOneofReturnType__failure | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_ended) -> _WhichOneofReturnType__last_ended | None: ...
     @_typing.overload
@@ -528,6 +538,7 @@ class ListLaunchesRequest(_message.Message):
     SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     OMIT_OUTPUT_FIELD_NUMBER: _builtins.int
     UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
+    STATES_FIELD_NUMBER: _builtins.int
     consistency: _cluster_pb2.Consistency.ValueType
     """Read consistency."""
     job_id: _builtins.str
@@ -542,6 +553,10 @@ class ListLaunchesRequest(_message.Message):
     """Leave out the output of every launch."""
     until_unix_ms: _builtins.int
     """Only launches scheduled at this time or earlier; 0 for all."""
+    @_builtins.property
+    def states(self) -> _containers.RepeatedScalarFieldContainer[_types_pb2.LaunchState.ValueType]:
+        """Only launches in these states; empty for all. A master of release 0.1.0 ignores this field."""
+
     def __init__(
         self,
         *,
@@ -552,10 +567,11 @@ class ListLaunchesRequest(_message.Message):
         since_unix_ms: _builtins.int = ...,
         omit_output: _builtins.bool = ...,
         until_unix_ms: _builtins.int = ...,
+        states: _abc.Iterable[_types_pb2.LaunchState.ValueType] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "job_id", b"job_id", "latest", b"latest", "missed", b"missed", "omit_output", b"omit_output", "since_unix_ms", b"since_unix_ms", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "job_id", b"job_id", "latest", b"latest", "missed", b"missed", "omit_output", b"omit_output", "since_unix_ms", b"since_unix_ms", "states", b"states", "until_unix_ms", b"until_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1490,6 +1490,7 @@ class LaunchReport(_message.Message):
     EXIT_STATUS_FIELD_NUMBER: _builtins.int
     OUTPUT_FIELD_NUMBER: _builtins.int
     DECLINE_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     """The job."""
     scheduled_at_unix_ms: _builtins.int
@@ -1512,6 +1513,8 @@ class LaunchReport(_message.Message):
     """The tail of its output; bounded."""
     decline: Global___LaunchDecline.ValueType
     """Set if the worker declined the attempt. It has not started and never will on this worker."""
+    task_id: _builtins.str
+    """The task that the launch has submitted, if any. RUNNING is reported again once it is known."""
     def __init__(
         self,
         *,
@@ -1525,10 +1528,11 @@ class LaunchReport(_message.Message):
         exit_status: _builtins.int = ...,
         output: _builtins.bytes = ...,
         decline: Global___LaunchDecline.ValueType = ...,
+        task_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "decline", b"decline", "exit_status", b"exit_status", "finished_unix_ms", b"finished_unix_ms", "job_id", b"job_id", "output", b"output", "reason", b"reason", "scheduled_at_unix_ms", b"scheduled_at_unix_ms", "started_unix_ms", b"started_unix_ms", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "decline", b"decline", "exit_status", b"exit_status", "finished_unix_ms", b"finished_unix_ms", "job_id", b"job_id", "output", b"output", "reason", b"reason", "scheduled_at_unix_ms", b"scheduled_at_unix_ms", "started_unix_ms", b"started_unix_ms", "state", b"state", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

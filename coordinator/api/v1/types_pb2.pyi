@@ -1109,6 +1109,7 @@ class Launch(_message.Message):
     CANCEL_REASON_FIELD_NUMBER: _builtins.int
     EARLIER_ATTEMPTS_FIELD_NUMBER: _builtins.int
     TIMEOUT_WITHOUT_LEASE_S_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     """The job."""
     scheduled_at_unix_ms: _builtins.int
@@ -1145,6 +1146,8 @@ class Launch(_message.Message):
     """If no retry can follow this attempt, its timeout: it may run for that long even without its worker's lease. 0 if it
     is stopped when that lease ends.
     """
+    task_id: _builtins.str
+    """The task that it has submitted, if any. Recorded since cluster version 3."""
     @_builtins.property
     def earlier_attempts(self) -> _containers.RepeatedCompositeFieldContainer[Global___LaunchAttempt]:
         """Previous attempts, excluding declined ones."""
@@ -1170,10 +1173,11 @@ class Launch(_message.Message):
         cancel_reason: _builtins.str = ...,
         earlier_attempts: _abc.Iterable[Global___LaunchAttempt] | None = ...,
         timeout_without_lease_s: _builtins.float = ...,
+        task_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "cancel_reason", b"cancel_reason", "cause", b"cause", "committed_unix_ms", b"committed_unix_ms", "due_unix_ms", b"due_unix_ms", "earlier_attempts", b"earlier_attempts", "exit_status", b"exit_status", "finished_unix_ms", b"finished_unix_ms", "job_id", b"job_id", "not_before_unix_ms", b"not_before_unix_ms", "output", b"output", "reason", b"reason", "scheduled_at_unix_ms", b"scheduled_at_unix_ms", "started_unix_ms", b"started_unix_ms", "state", b"state", "timeout_without_lease_s", b"timeout_without_lease_s", "trigger", b"trigger", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "cancel_reason", b"cancel_reason", "cause", b"cause", "committed_unix_ms", b"committed_unix_ms", "due_unix_ms", b"due_unix_ms", "earlier_attempts", b"earlier_attempts", "exit_status", b"exit_status", "finished_unix_ms", b"finished_unix_ms", "job_id", b"job_id", "not_before_unix_ms", b"not_before_unix_ms", "output", b"output", "reason", b"reason", "scheduled_at_unix_ms", b"scheduled_at_unix_ms", "started_unix_ms", b"started_unix_ms", "state", b"state", "task_id", b"task_id", "timeout_without_lease_s", b"timeout_without_lease_s", "trigger", b"trigger", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

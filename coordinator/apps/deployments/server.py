@@ -18,6 +18,7 @@ from coordinator.apps.deployments.variables import check_variables, decrypt, enc
 from coordinator.apps.secrets.model import secrets_key
 from coordinator.common.model import NodeState
 from coordinator.common.model.errors import Forbidden, InvalidRequest, RefusalReason, Refused
+from coordinator.common.model.problem import name_subjects
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.constraints import allows_pool
 from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
@@ -155,7 +156,7 @@ def _diagnose(master: Master, state: State) -> Iterator[Problem]:
             *rollout.describe_ahead(app, instances),
             *rollout.find_differences(app, current, instances, now_ms=master.clock.wall_ms()),
         ]
-        yield from (Problem(text, is_critical=False) for text in texts)
+        yield from (Problem(text, subjects=name_subjects("app", [app])) for text in texts)
 
 
 def _notes(master: Master, state: State) -> Iterator[str]:

@@ -13,6 +13,7 @@ from typing import Literal
 
 from coordinator.api import records
 from coordinator.cli.diagnosis.survey import ClockSample, DaemonFacts, Survey
+from coordinator.cli.verdict import Verdict, evaluate_health
 from coordinator.cli.worker_health import health_report
 from coordinator.common.config.addresses import is_loopback
 from coordinator.common.model.clock import CLOCK_OFFSET_MAX_S, CLOCK_OFFSET_WARN_S, format_offset
@@ -58,15 +59,27 @@ def evaluate(survey: Survey) -> list[Finding]:
     return findings
 
 
+def verdict_of(survey: Survey) -> Verdict:
+    """Return the cluster's health, as `clusterctl status` and the dashboard give it."""
+    return evaluate_health(
+        survey.status if survey.status.masters else None,
+        error=survey.error,
+        pools_error=survey.queues_error,
+        silent_shards=survey.queues[0].silent_shards if survey.queues else (),
+    )
+
+
 def _cluster(survey: Survey) -> Results:
+    """Give the verdict's headline. Its problems stay out, because reports have findings."""
     status = survey.status
+    verdict = verdict_of(survey)
     if survey.error:
-        yield "failed", survey.error
+        yield "failed", f"{verdict.headline}: {survey.error}"
+    elif verdict.problems:
+        yield "warning", verdict.headline
     if status.shards_unavailable:
         yield "failed", f"{status.shards_unavailable} of {status.shards} shards are unavailable"
-    elif status.problems:
-        yield "warning", f"the masters report {len(status.problems)} problem(s)"
-    yield "ok", f"{status.leader_id} is the leader of {status.cluster_name}"
+    yield "ok", f"{verdict.headline}; {status.leader_id} is the leader of {status.cluster_name}"
 
 
 def _reachability(survey: Survey) -> Results:

@@ -106,6 +106,8 @@ class LaunchState(enum.Enum):
 
 _OPEN = (LaunchState.WAITING, LaunchState.COMMITTED, LaunchState.RUNNING)
 """The states of a launch that has not ended. Precomputed because `has_ended` is on a hot path."""
+FAILURE_STATES = (LaunchState.FAILED, LaunchState.TIMED_OUT, LaunchState.LOST)
+"""The results that make a job count as failing."""
 
 
 class LaunchTrigger(enum.Enum):
@@ -294,6 +296,7 @@ class Launch:
     cancel_reason: str = ""
     earlier_attempts: tuple[LaunchAttempt, ...] = ()
     timeout_without_lease_s: float = 0.0
+    task_id: str = ""
 
     @property
     def key(self) -> tuple[str, WallMs]:

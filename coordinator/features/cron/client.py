@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import aclosing
 
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
-from coordinator.api.v1 import cluster_pb2, cron_pb2
+from coordinator.api.v1 import cluster_pb2, cron_pb2, types_pb2
 from coordinator.api.v1.cron_pb2_grpc import CronServiceStub
-from coordinator.common.model.cron import DEFAULT_SET
-from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.model.cron import DEFAULT_SET, LaunchState
+from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.common.rpc.admin import AsyncNodesClient
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Namespace, encode_record
@@ -161,6 +161,7 @@ class AsyncCronClient(Namespace):
         job_id: str = "",
         latest: int = 0,
         missed: bool = False,
+        states: Sequence[str] = (),
         since_unix_ms: int = 0,
         until_unix_ms: int = 0,
         omit_output: bool = False,
@@ -172,6 +173,7 @@ class AsyncCronClient(Namespace):
             job_id: Only those of this job.
             latest: The most launches to return; 0 means 100.
             missed: Only those that did not run.
+            states: Only those in these states, such as `["failed", "timed_out", "lost"]`.
             since_unix_ms: The earliest scheduled time, in Unix milliseconds.
             until_unix_ms: The latest one; 0 for no limit.
             omit_output: Leave out their output.
@@ -182,11 +184,18 @@ class AsyncCronClient(Namespace):
             job_id=job_id,
             latest=latest,
             missed=missed,
+            states=[_encode_state(state) for state in states],
             since_unix_ms=since_unix_ms,
             until_unix_ms=until_unix_ms,
             omit_output=omit_output,
         )
         response = await self._masters.call(lambda link: link.stub(CronServiceStub).ListLaunches, request)
+        # An older master ignores the filter. If every launch matches all the same, its answer is right.
+        if request.states and any(launch.state not in request.states for launch in response.launches):
+            raise InvalidRequest(
+                "cannot filter launches by state, because a master runs an older release; "
+                "upgrade every master (see `clusterctl status`), or list them without the filter"
+            )
         return from_proto(records.ListLaunchesResponse, response)
 
     async def logs(
@@ -220,6 +229,13 @@ class AsyncCronClient(Namespace):
         async with aclosing(reader.read(attempt, follow=follow)) as chunks:
             async for chunk in chunks:
                 yield chunk
+
+
+def _encode_state(state: str) -> types_pb2.LaunchState.ValueType:
+    numbers = {each.name.lower(): each.value for each in LaunchState}
+    if state not in numbers:
+        raise InvalidRequest(f"invalid launch state {state!r}; use a list of {', '.join(numbers)}")
+    return types_pb2.LaunchState.ValueType(numbers[state])
 
 
 class CronClient(BlockingNamespace[AsyncCronClient]):

@@ -209,6 +209,7 @@ def launch_to_proto(launch: Launch) -> types_pb2.Launch:
         cancel_reason=launch.cancel_reason,
         earlier_attempts=map(_attempt_to_proto, launch.earlier_attempts),
         timeout_without_lease_s=launch.timeout_without_lease_s,
+        task_id=launch.task_id,
     )
 
 
@@ -233,6 +234,7 @@ def launch_from_proto(message: types_pb2.Launch) -> Launch:
         cancel_reason=message.cancel_reason,
         earlier_attempts=tuple(map(_attempt_from_proto, message.earlier_attempts)),
         timeout_without_lease_s=message.timeout_without_lease_s,
+        task_id=message.task_id,
     )
 
 

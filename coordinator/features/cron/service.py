@@ -39,6 +39,7 @@ from coordinator.features.cron.machine.tables import (
 from coordinator.features.cron.redaction import redact_job
 from coordinator.features.cron.roles import READ_OUTPUT
 from coordinator.features.cron.scheduler.commit_ahead import is_ahead
+from coordinator.features.cron.status import failed_launch
 
 NEXT_MAX = 1_000
 """Maximum upcoming times per job in one response."""
@@ -195,8 +196,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         for number, launch in enumerate(latest_first, start=1):
             if len(response.launches) == (request.latest or LATEST_DEFAULT):
                 break
-            is_in_period = not request.until_unix_ms or launch.scheduled_at_ms <= request.until_unix_ms
-            if is_in_period and (not request.missed or _did_not_run(launch)):
+            if _is_selected(launch, request):
                 if response.output_redacted or request.omit_output:
                     launch = replace(launch, output=b"")
                 outputs_bytes += len(launch.output)
@@ -273,6 +273,8 @@ def _view(state: State, job: CronJob, wall_ms: WallMs, next_ms: Sequence[WallMs]
     if starved_ms is not None:
         view.starved_since_unix_ms = starved_ms
         view.starved_reason = no_worker_reason(state, job)
+    if failure := failed_launch(state, job.id):
+        view.failure.CopyFrom(_without_output(failure))
     lateness_ms: int | None = None
     for launch in _history(state, job.id):
         if is_ahead(launch, wall_ms):  # Show an early dispatch as upcoming.
@@ -308,6 +310,14 @@ def _history(state: State, job_id: str, since_ms: int = 0) -> Iterator[Launch]:
         if scheduled_at_ms < since_ms:
             return
         yield LAUNCHES.of(state)[(job_id, scheduled_at_ms)]
+
+
+def _is_selected(launch: Launch, request: cron_pb2.ListLaunchesRequest) -> bool:
+    if request.until_unix_ms and launch.scheduled_at_ms > request.until_unix_ms:
+        return False
+    if request.states and launch.state.value not in request.states:
+        return False
+    return not request.missed or _did_not_run(launch)
 
 
 def _did_not_run(launch: Launch) -> bool:

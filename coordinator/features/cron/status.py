@@ -7,11 +7,13 @@ from collections.abc import Sequence
 
 from coordinator.api.v1 import cluster_pb2
 from coordinator.common.model import WallMs
-from coordinator.common.model.cron import Launch, LaunchState
+from coordinator.common.model.cron import FAILURE_STATES, Launch, LaunchState
 from coordinator.common.model.formatting import format_duration, format_names
+from coordinator.common.model.problem import name_subjects
 from coordinator.common.schedule.parser import format_wall
 from coordinator.core.machine.state import State
 from coordinator.core.placement.projection import is_draining
+from coordinator.core.serving import Problem
 from coordinator.features.cron.launches.job_workers import WorkerSelector, missing_worker_reason, selector_of
 from coordinator.features.cron.machine.tables import JOBS, LAUNCH_COUNTS, LAUNCH_TIMES, LAUNCHES
 
@@ -20,10 +22,9 @@ TIME_AHEAD_MS = 5_000
 
 Log time never decreases, so such a gap means that a clock was set back.
 """
-_FAILURE_STATES = (LaunchState.FAILED, LaunchState.TIMED_OUT, LaunchState.LOST)
 
 
-def problems(state: State, now_ms: WallMs) -> list[str]:
+def problems(state: State, now_ms: WallMs) -> list[Problem]:
     """Return warnings about unowned and failing jobs, blocked drains, and schedules that cannot launch."""
     found = []
     orphans = sorted(job.id for job in JOBS.of(state).values() if not job.owner)
@@ -31,22 +32,25 @@ def problems(state: State, now_ms: WallMs) -> list[str]:
         have = "job has" if len(orphans) == 1 else "jobs have"
         reason = missing_worker_reason(state, JOBS.of(state)[orphans[0]])
         advice = f"for {orphans[0]}, {reason}; start one" if reason else "start a worker with the required labels"
-        found.append(f"{len(orphans)} cron {have} no owner: {format_names(orphans)}; {advice}")
+        text = f"{len(orphans)} cron {have} no owner: {format_names(orphans)}; {advice}"
+        found.append(Problem(text, subjects=name_subjects("cron_job", orphans)))
     found += _blocked_drains(state)
     failed = failing_jobs(state)
     if failed:
-        found.append(
+        text = (
             f"cron jobs whose latest run did not succeed: {format_names(failed)}; see `clusterctl cron history "
             f"{failed[0]}`, fix the cause, and run `clusterctl cron trigger {failed[0]}`"
         )
+        found.append(Problem(text, subjects=name_subjects("cron_job", failed)))
     if JOBS.of(state) and state.time_ms - now_ms > TIME_AHEAD_MS:
-        found.append(
+        text = (
             f"a leader's wall clock had reached {format_wall(state.time_ms)}, which is "
             f"{format_duration((state.time_ms - now_ms) / 1_000)} ahead; check the masters' clocks. Until then, cron "
             "jobs may repeat times that they have run, and do not catch up"
         )
+        found.append(Problem(text))
     if state.settings.cron_paused:
-        found.append("all cron schedules are paused; resume them with `clusterctl cron resume --all`")
+        found.append(Problem("all cron schedules are paused; resume them with `clusterctl cron resume --all`"))
     return found
 
 
@@ -70,11 +74,15 @@ def drain_problems(state: State, node_id: str) -> list[str]:
     return found
 
 
-def _blocked_drains(state: State) -> list[str]:
+def _blocked_drains(state: State) -> list[Problem]:
     """Return a warning for each drain that cannot end. Its jobs have lost their last successor since it began."""
     owners = {job.owner for job in JOBS.of(state).values()}
     draining = sorted(node.id for node in state.nodes.values() if node.drain_requested and node.id in owners)
-    return [f"the drain of {name} cannot end: {each}" for name in draining for each in drain_problems(state, name)]
+    return [
+        Problem(f"the drain of {name} cannot end: {reason}", subjects=name_subjects("worker", [name]))
+        for name in draining
+        for reason in drain_problems(state, name)
+    ]
 
 
 def fill_status(response: cluster_pb2.GetStatusResponse, state: State) -> None:
@@ -110,6 +118,6 @@ def failed_launch(state: State, job_id: str) -> Launch | None:
         launch = LAUNCHES.of(state)[(job_id, scheduled_at_ms)]
         if launch.state is LaunchState.SUCCEEDED:
             return None
-        if launch.state in _FAILURE_STATES:
+        if launch.state in FAILURE_STATES:
             return launch
     return None

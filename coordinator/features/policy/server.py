@@ -12,7 +12,7 @@ from coordinator.api.v1.policy_pb2_grpc import PolicyServiceServicer, add_Policy
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError, CoordinatorError, InvalidRequest
-from coordinator.core.serving import Call, Master, ServerPart, Service, check_libraries, require_leader
+from coordinator.core.serving import Call, Master, Problem, ServerPart, Service, check_libraries, require_leader
 from coordinator.features.policy.difference import compare
 from coordinator.features.policy.machine import effective_config, stored_policy
 from coordinator.features.policy.model import Policy, read_applied
@@ -73,5 +73,5 @@ async def _warn_of_ignored_tables(master: Master) -> None:
 PART = ServerPart(
     services=[Service("coordinator.v1.PolicyService", PolicyService, add_PolicyServiceServicer_to_server)],
     tasks=[_warn_of_ignored_tables],
-    problems=lambda state, now_ms: stored_policy(state).problems,
+    problems=lambda state, now_ms: map(Problem, stored_policy(state).problems),
 )

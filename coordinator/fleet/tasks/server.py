@@ -17,7 +17,7 @@ from coordinator.common.rpc import digests
 from coordinator.common.tls.constraints import allows_gateway, require_pools
 from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
 from coordinator.core.machine.state import State
-from coordinator.core.serving import Call, Master, ServerPart, Service, require_leader
+from coordinator.core.serving import Call, Master, Problem, ServerPart, Service, require_leader
 from coordinator.features.cron.machine.tables import LOOPS
 from coordinator.features.policy.machine import POLICY
 from coordinator.fleet.tasks import catalog
@@ -172,6 +172,6 @@ PART = ServerPart(
     heartbeat_observers=[lambda master: master.shared(_create_usage).on_heartbeat],
     grant_fillers=[lambda master: master.shared(_create_usage).complete],
     check_constraints=_check_constraints,
-    problems=lambda state, now_ms: catalog.job_problems(state),
+    problems=lambda state, now_ms: map(Problem, catalog.job_problems(state)),
     fill_status=_fill_status,
 )

@@ -20,7 +20,7 @@ def group_by_cause[ProblemT: WorkerProblem](problems: Iterable[ProblemT]) -> lis
         workers = list(dict.fromkeys(name for problem in group for name in problem.worker_ids[:1]))
         if len(workers) > 1:
             text = f"{len(workers)} workers ({format_names(workers)}) have this problem: {group[0].text}"
-            merged.append(replace(group[0], text=text))
+            merged.append(replace(group[0], text=text, shared_by=tuple(workers)))
         else:
             merged += group
     return merged

@@ -17,7 +17,7 @@ from coordinator.common.model.clock import format_offset
 from coordinator.common.model.formatting import NAMES_SHOWN, format_duration, format_names
 from coordinator.common.model.node import count_copies
 from coordinator.common.model.outliers import MASTER_SYNC_MS_MAX, slow_outliers
-from coordinator.common.model.problem import WorkerProblem
+from coordinator.common.model.problem import ProblemSubject, WorkerProblem, name_subjects
 from coordinator.common.tls.certificates import RENEWAL_WINDOW
 from coordinator.core.control.shards.stats import CorruptCopy
 from coordinator.core.machine.restarts import (
@@ -111,15 +111,30 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, inputs: S
     response.cluster_version = state.cluster_version
     for part in server_parts():
         part.fill_status(response, state)
-    critical, warnings = _problems_by_severity(state, inputs)
-    response.problems.extend([*critical, *warnings])
-    response.critical_problems = len(critical)
+    found = _find_problems(state, inputs)
+    response.problems.extend(problem.text for problem in found)
+    response.critical_problems = sum(problem.is_critical for problem in found)
+    response.problem_details.extend(map(_problem_to_proto, found))
     response.progress.extend(_restarts(state, inputs))
     response.progress.extend(_progress(state, inputs.plan))
     response.confinement_gaps.extend(_confinement_gaps(state, inputs))
     response.notes.extend(_block_notes(state, inputs))
     for name, gateway in _gateways(inputs).items():
         response.gateways[name].CopyFrom(gateway)
+
+
+def _problem_to_proto(problem: Problem) -> cluster_pb2.StatusProblem:
+    subjects = [cluster_pb2.ProblemSubject(kind=each.kind, id=each.id) for each in problem.subjects]
+    return cluster_pb2.StatusProblem(text=problem.text, is_critical=problem.is_critical, subjects=subjects)
+
+
+def _naming(text: str, *, masters: Iterable[str] = (), workers: Iterable[str] = ()) -> Problem:
+    """Return a problem whose text names these daemons."""
+    return Problem(text, subjects=name_subjects("master", masters) + name_subjects("worker", workers))
+
+
+def _from_worker_problem(problem: WorkerProblem) -> Problem:
+    return _naming(str(problem), workers=(*problem.shared_by, *problem.worker_ids))
 
 
 def _fill_failures_survived(response: cluster_pb2.GetStatusResponse, state: State, inputs: StatusInputs) -> None:
@@ -142,16 +157,17 @@ def _app_errors(inputs: StatusInputs) -> dict[str, str]:
     return {name: each.app_error for name, each in inputs.metrics.items() if each.app_error and name in running}
 
 
-def _app_problems(inputs: StatusInputs) -> list[str]:
+def _app_problems(inputs: StatusInputs) -> list[Problem]:
     """Name the workers, but not their errors, because every role can read the problems."""
     # One that still has an earlier release is named by the deployments feature.
     failing = sorted(name for name in _app_errors(inputs) if not inputs.metrics[name].app_report.is_ready)
     if not failing:
         return []
-    return [
+    text = (
         f"the app cannot start on {format_names(failing)}, so tasks wait or run elsewhere; no data is affected; "
         "fix the error, which `clusterctl status` shows to operators, and run `clusterctl deploy`"
-    ]
+    )
+    return [_naming(text, workers=failing)]
 
 
 def _source_problems(state: State, inputs: StatusInputs) -> list[str]:
@@ -164,15 +180,17 @@ def _gateways(inputs: StatusInputs) -> dict[str, session_pb2.GatewayStatus]:
     return {name: each.gateway for name, each in inputs.metrics.items() if name in running and each.HasField("gateway")}
 
 
-def _gateway_problems(inputs: StatusInputs) -> list[str]:
+def _gateway_problems(inputs: StatusInputs) -> list[Problem]:
     problems = []
     for name, gateway in sorted(_gateways(inputs).items()):
         advice = f"({gateway.last_exit}); see the worker's log"
         if not gateway.process_id:
-            problems.append(f"the gateway process of {name} is down, and is being replaced {advice}")
+            text = f"the gateway process of {name} is down, and is being replaced {advice}"
+            problems.append(_naming(text, workers=[name]))
         elif gateway.restarts and inputs.now_ms < gateway.exited_unix_ms + 60_000 * GATEWAY_EXIT_SHOWN_MINUTES:
             when = f"in the last {GATEWAY_EXIT_SHOWN_MINUTES} minutes"
-            problems.append(f"the gateway process of {name} was replaced {when}, which ended its requests {advice}")
+            text = f"the gateway process of {name} was replaced {when}, which ended its requests {advice}"
+            problems.append(_naming(text, workers=[name]))
     return problems
 
 
@@ -226,57 +244,56 @@ def _is_being_admitted(node: Node, inputs: StatusInputs) -> bool:
 
 
 def problems(state: State, inputs: StatusInputs) -> list[str]:
-    """Return all problems, most severe first."""
+    """Return the text of all problems, most severe first."""
+    return [problem.text for problem in _find_problems(state, inputs)]
+
+
+def _find_problems(state: State, inputs: StatusInputs) -> list[Problem]:
     critical, warnings = _problems_by_severity(state, inputs)
-    return [*critical, *warnings]
+    return [*(problem._replace(is_critical=True) for problem in critical), *warnings]
 
 
-def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[str], list[str]]:
+def _problems_by_severity(state: State, inputs: StatusInputs) -> tuple[list[Problem], list[Problem]]:
     """Return the critical problems and the warnings. In each, a cause comes before what it may cause."""
     if not state.cluster_id:
         found = _master_problems(inputs.masters, is_bootstrapped=False)
-        return [*found, "the cluster is not initialized yet; the first leader will bootstrap it"], []
+        return [*found, Problem("the cluster is not initialized yet; the first leader will bootstrap it")], []
     workers, shortages, blocked = _worker_and_replica_problems(state, inputs)
     critical = [
         *([] if _restarting_masters(inputs) else _master_problems(inputs.masters, is_bootstrapped=True)),
-        *inputs.foreign_worker_problems,
-        *map(str, group_by_cause(_disk_problems(state, inputs))),
+        *map(Problem, inputs.foreign_worker_problems),
+        *map(_from_worker_problem, group_by_cause(_disk_problems(state, inputs))),
         *_overload_problems(state, inputs),
         *_copy_problems(state, inputs.shard_health),
         *_corruption_problems(inputs.corrupt_copies),
-        *_restore_problems(state),
+        *map(Problem, _restore_problems(state)),
         *_shard_problems(state),
         *_app_problems(inputs),
-        *(problem.text for problem in inputs.diagnosed if problem.is_critical),
+        *(problem for problem in inputs.diagnosed if problem.is_critical),
     ]
     found = [
         *machine_problems(state, inputs.masters, inputs.now_ms),
-        *map(str, workers),
-        *([] if inputs.foreign_worker_problems else _no_worker_problems(state)),
-        *(
-            f"master {master.id} has no vote yet and is unreachable; start it, or run `clusterctl masters remove "
-            f"{master.id}`"
-            for master in inputs.masters
-            if master.is_standby and master.role == "unreachable"
-        ),
-        *shortages,
-        *(problem.text for problem in inputs.diagnosed if not problem.is_critical),
-        *_source_problems(state, inputs),
+        *map(_from_worker_problem, workers),
+        *map(Problem, [] if inputs.foreign_worker_problems else _no_worker_problems(state)),
+        *_standby_problems(inputs.masters),
+        *map(Problem, shortages),
+        *(problem for problem in inputs.diagnosed if not problem.is_critical),
+        *map(Problem, _source_problems(state, inputs)),
         *_gateway_problems(inputs),
         *_master_disk_problems(inputs),
         *_config_problems(inputs.masters),
         *(problem for part in server_parts() for problem in part.problems(state, inputs.now_ms)),
         *_version_problems(state, inputs),
-        *_discovery_problems(inputs),
-        *map(_describe_name_clash, inputs.clusters_with_same_name),
+        *map(Problem, _discovery_problems(inputs)),
+        *(Problem(_describe_name_clash(other)) for other in inputs.clusters_with_same_name),
         *_maintenance_problems(state, inputs),
         *_certificate_problems(state, inputs),
         *_worker_clock_problems(state, inputs),
-        *(each for each in inputs.refusals if isinstance(each, str)),
-        *map(str, group_by_cause(each for each in inputs.refusals if isinstance(each, WorkerProblem))),
-        *map(str, blocked),
-        *_replica_problems(state, inputs),
-        *_pauses(state),
+        *(Problem(each) for each in inputs.refusals if isinstance(each, str)),
+        *map(_from_worker_problem, group_by_cause(each for each in inputs.refusals if isinstance(each, WorkerProblem))),
+        *map(_from_worker_problem, blocked),
+        *map(Problem, _replica_problems(state, inputs)),
+        *map(Problem, _pauses(state)),
     ]
     return critical, found
 
@@ -303,17 +320,29 @@ def _worker_and_replica_problems(
     return workers, [], [each for each in blocked if each not in repairs]
 
 
-def _master_problems(masters: Sequence[cluster_pb2.Master], *, is_bootstrapped: bool) -> list[str]:
+def _standby_problems(masters: Sequence[cluster_pb2.Master]) -> list[Problem]:
+    found = []
+    for master in masters:
+        if master.is_standby and master.role == "unreachable":
+            advice = f"start it, or run `clusterctl masters remove {master.id}`"
+            text = f"master {master.id} has no vote yet and is unreachable; {advice}"
+            found.append(_naming(text, masters=[master.id]))
+    return found
+
+
+def _master_problems(masters: Sequence[cluster_pb2.Master], *, is_bootstrapped: bool) -> list[Problem]:
     masters = [master for master in masters if not master.is_standby]
     unreachable = [master for master in masters if master.role == "unreachable"]
     # Learners are normal before bootstrap and need no action.
     learners = [master for master in masters if master.role == "learner" and is_bootstrapped]
-    found = [f"master {master.id} at {master.grpc_address} is unreachable: {master.problem}" for master in unreachable]
-    found += [
-        f"master {master.id} does not vote because its data directory is new; promote it with `clusterctl masters "
-        f"replace {master.id}`"
-        for master in learners
-    ]
+    found = []
+    for master in unreachable:
+        text = f"master {master.id} at {master.grpc_address} is unreachable: {master.problem}"
+        found.append(_naming(text, masters=[master.id]))
+    for master in learners:
+        advice = f"promote it with `clusterctl masters replace {master.id}`"
+        text = f"master {master.id} does not vote because its data directory is new; {advice}"
+        found.append(_naming(text, masters=[master.id]))
     if unreachable or learners:
         voting, majority = len(masters) - len(unreachable) - len(learners), len(masters) // 2 + 1
         if voting < majority:
@@ -322,30 +351,39 @@ def _master_problems(masters: Sequence[cluster_pb2.Master], *, is_bootstrapped: 
             advice = "; restart the unreachable masters"
             if is_lost:
                 advice = ": restore the lost data directories, or run `clusterctl restore masters`"
-            found.append(
+            text = (
                 f"no quorum: only {voting} of {len(masters)} masters {'vote' if learners else 'respond'}; changes "
                 f"require {majority}{advice}"
             )
+            found.append(Problem(text))
         elif voting == majority:
             advice = "; restart the unreachable masters" if unreachable else ""
-            found.append(f"one more master failure will lose quorum{advice}")
+            found.append(Problem(f"one more master failure will lose quorum{advice}"))
     if unreachable and not learners:
-        found = ["; ".join(found)]  # The risk to the quorum has no other cause.
-    return [*found, *(message for master in masters if (message := clock_problem(master)))]
+        text = "; ".join(problem.text for problem in found)  # The risk to the quorum has no other cause.
+        found = [_naming(text, masters=[master.id for master in unreachable])]
+    for master in masters:
+        if text := clock_problem(master):
+            found.append(_naming(text, masters=[master.id]))
+    return found
 
 
-def _master_disk_problems(inputs: StatusInputs) -> list[str]:
+def _master_disk_problems(inputs: StatusInputs) -> list[Problem]:
     syncs_ms = {master.id: master.sync_ms for master in inputs.masters if master.sync_ms}
-    return [
-        f"the disk of master {name} takes {syncs_ms[name]:.0f} ms to sync, much longer than the others'; check it"
-        for name in slow_outliers(syncs_ms, MASTER_SYNC_MS_MAX)
-    ]
+    found = []
+    for name in slow_outliers(syncs_ms, MASTER_SYNC_MS_MAX):
+        text = f"the disk of master {name} takes {syncs_ms[name]:.0f} ms to sync, much longer than the others'"
+        found.append(_naming(f"{text}; check it", masters=[name]))
+    return found
 
 
-def _overload_problems(state: State, inputs: StatusInputs) -> list[str]:
+def _overload_problems(state: State, inputs: StatusInputs) -> list[Problem]:
     found = [
-        f"master {master.id} is overloaded and rejects {master.rejected_per_s:g} calls per second; "
-        "coordinator_grpc_calls_total in its /metrics shows which calls to reduce"
+        _naming(
+            f"master {master.id} is overloaded and rejects {master.rejected_per_s:g} calls per second; "
+            "coordinator_grpc_calls_total in its /metrics shows which calls to reduce",
+            masters=[master.id],
+        )
         for master in inputs.masters
         if master.rejected_per_s
     ]
@@ -361,11 +399,12 @@ def _overload_problems(state: State, inputs: StatusInputs) -> list[str]:
             if len(rates) == 1
             else f"workers {names} are overloaded and reject"
         )
-        found.append(f"{who} {sum(rates.values()):g} requests per second; reduce the load or add workers")
+        text = f"{who} {sum(rates.values()):g} requests per second; reduce the load or add workers"
+        found.append(_naming(text, workers=sorted(rates)))
     return found
 
 
-def _config_problems(masters: Sequence[cluster_pb2.Master]) -> list[str]:
+def _config_problems(masters: Sequence[cluster_pb2.Master]) -> list[Problem]:
     """Report masters whose configuration differs from the most common one. The leader's breaks a tie."""
     reporting = [master for master in masters if master.settings_digest]
     counts = Counter(master.settings_digest for master in reporting)
@@ -379,24 +418,27 @@ def _config_problems(masters: Sequence[cluster_pb2.Master]) -> list[str]:
         if len(mismatched) == 1
         else (f"masters {format_names(mismatched)}", "one of them")
     )
-    return [
+    text = (
         f"{who} started with a different cluster.toml: if {it} becomes leader, its settings apply and cron jobs "
         "are updated or deleted to match its file; give all masters the same file, then restart those that "
         "started with another"
-    ]
+    )
+    return [_naming(text, masters=mismatched)]
 
 
-def _version_problems(state: State, inputs: StatusInputs) -> list[str]:
+def _version_problems(state: State, inputs: StatusInputs) -> list[Problem]:
     """Name the daemons that hold back a rolling upgrade."""
     newest = max((master.cluster_version_max for master in inputs.masters), default=0)
-    behind = [master.id for master in inputs.masters if master.cluster_version_max < newest]
-    behind += sorted(name for name, version in inputs.worker_versions.items() if version < newest)
+    masters = [master.id for master in inputs.masters if master.cluster_version_max < newest]
+    workers = sorted(name for name, version in inputs.worker_versions.items() if version < newest)
+    behind = masters + workers
     if newest <= state.cluster_version or not behind:
         return []
-    return [
+    text = (
         f"cluster version {newest} is not enabled until every master and worker supports it; "
         f"upgrade or start {format_names(behind)}"
-    ]
+    )
+    return [_naming(text, masters=masters, workers=workers)]
 
 
 def clock_problem(master: cluster_pb2.Master) -> str:
@@ -415,7 +457,7 @@ def clock_problem(master: cluster_pb2.Master) -> str:
     return f"{what}{impact}: {ADVICE}"
 
 
-def _worker_clock_problems(state: State, inputs: StatusInputs) -> list[str]:
+def _worker_clock_problems(state: State, inputs: StatusInputs) -> list[Problem]:
     """Report skewed workers in one message, because a wrong leader makes all of them look skewed."""
     skews_ms = {
         name: metrics.clock_skew_ms
@@ -426,14 +468,15 @@ def _worker_clock_problems(state: State, inputs: StatusInputs) -> list[str]:
         return []
     worst = max(skews_ms, key=lambda name: abs(skews_ms[name]))
     others = format_names([name for name in skews_ms if name != worst])
-    return [
+    text = (
         f"the wall clock of worker {worst} is {format_offset(skews_ms[worst] / 1_000)} the cluster's time"
         f"{f' (also skewed: {others})' if len(skews_ms) > 1 else ''}; task timers are unaffected, but handlers, logs "
         "and certificate checks use this clock; synchronize it with NTP"
-    ]
+    )
+    return [_naming(text, workers=[worst, *skews_ms])]
 
 
-def _copy_problems(state: State, shard_health: Sequence[cluster_pb2.ShardHealth]) -> list[str]:
+def _copy_problems(state: State, shard_health: Sequence[cluster_pb2.ShardHealth]) -> list[Problem]:
     """Describe shards that are lost, could be recovered from another copy, or have a set-aside copy.
 
     A tired operator runs the first command that is offered, so one that can lose data always follows a harmless step.
@@ -445,32 +488,34 @@ def _copy_problems(state: State, shard_health: Sequence[cluster_pb2.ShardHealth]
         if shard is not None and shard.quarantine and health.unavailable_reason and not health.is_lost:
             continue  # Its data is intact. `_shard_problems` says how to release it.
         if health.unavailable_reason and (eligible := health.eligible_node_id):
-            found[shard_id] = (
+            text = (
                 f"shard {shard_id} is unavailable: {health.unavailable_reason}; {eligible} has every acknowledged "
                 f"write and takes over after replica_wait_s, or now with `clusterctl shards recover {shard_id} "
                 f"--from {eligible}`"
             )
+            found[shard_id] = _naming(text, workers=[eligible])
         elif health.is_lost or (health.unavailable_reason and health.copies):
             source = f"--from {health.copies[0].node_id}" if health.copies else "--from-backup PATH"
-            found[shard_id] = (
+            text = (
                 f"shard {shard_id} is {'lost' if health.is_lost else 'unavailable'}: {health.unavailable_reason}; "
                 f"surviving copies: {_positions(health.copies) or 'none'}; first start any stopped worker that held "
                 f"it; if no worker with newer data will return, run `clusterctl shards recover {shard_id} {source} "
                 "--dry-run`"
             )
+            found[shard_id] = _naming(text, workers=[copy.node_id for copy in health.copies])
         elif set_aside := [copy for copy in health.copies if copy.is_set_aside]:
             arguments = f"{shard_id} --from {set_aside[0].node_id}"
-            found[shard_id] = (
+            text = (
                 f"shard {shard_id} may lack acknowledged writes that are in a set-aside copy: {_positions(set_aside)}; "
                 f"see `clusterctl shards show {shard_id}`; `clusterctl shards discard {arguments}` keeps the served "
                 f"data and loses the writes that only this copy has; `clusterctl shards recover {arguments}` goes "
                 "back to this copy and undoes every write since"
             )
+            found[shard_id] = _naming(text, workers=[copy.node_id for copy in set_aside])
     shown = list(found.values())[:NAMES_SHOWN]
     if more := [str(shard_id) for shard_id in found][NAMES_SHOWN:]:
-        shown.append(
-            f"more shards need recovery or have set-aside copies: {format_names(more)}; see `clusterctl shards show`"
-        )
+        text = f"more shards need recovery or have set-aside copies: {format_names(more)}; see `clusterctl shards show`"
+        shown.append(Problem(text))
     return shown
 
 
@@ -480,15 +525,18 @@ def _positions(copies: Iterable[types_pb2.ShardCopy]) -> str:
     )
 
 
-def _corruption_problems(corrupt_copies: Sequence[CorruptCopy]) -> list[str]:
+def _corruption_problems(corrupt_copies: Sequence[CorruptCopy]) -> list[Problem]:
     found = [
-        f"the last copy of shard {copy.shard_id}, on {copy.node_id}, is corrupt ({copy.corruption}); intact data "
-        "is still served; start a worker that previously held the shard, overwrite a named key, or use "
-        "`clusterctl users restore --replace` for a named user; an index or a log repairs itself"
+        _naming(
+            f"the last copy of shard {copy.shard_id}, on {copy.node_id}, is corrupt ({copy.corruption}); intact data "
+            "is still served; start a worker that previously held the shard, overwrite a named key, or use "
+            "`clusterctl users restore --replace` for a named user; an index or a log repairs itself",
+            workers=[copy.node_id],
+        )
         for copy in corrupt_copies[:NAMES_SHOWN]
     ]
     if len(corrupt_copies) > NAMES_SHOWN:
-        found.append(f"the last copies of {len(corrupt_copies) - NAMES_SHOWN} more shards are corrupt")
+        found.append(Problem(f"the last copies of {len(corrupt_copies) - NAMES_SHOWN} more shards are corrupt"))
     return found
 
 
@@ -505,7 +553,7 @@ def _restore_problems(state: State) -> list[str]:
     ]
 
 
-def _shard_problems(state: State) -> list[str]:
+def _shard_problems(state: State) -> list[Problem]:
     shards = shards_with_problems(state)
     never_assigned = [shard for shard in shards if not shard.in_sync]
     quarantined = [shard for shard in shards if shard.quarantine]
@@ -515,31 +563,35 @@ def _shard_problems(state: State) -> list[str]:
     unavailable = [shard for shard in shards if shard.in_sync and not shard.quarantine and is_unavailable(shard, state)]
     found = []
     if never_assigned:
-        found.append(
+        text = (
             f"no worker holds {_count(never_assigned, 'shard')} yet: {_ids(never_assigned)}; "
             "they are assigned soon after workers are admitted"
         )
+        found.append(Problem(text))
     if initializing:
         workers = sorted({name for shard in initializing for name in shard.in_sync})
-        found.append(
+        text = (
             f"{_count(initializing, 'shard')} initializing: {_ids(initializing)}; {format_names(workers)} "
             f"{'is' if len(workers) == 1 else 'are'} creating the stores"
         )
+        found.append(_naming(text, workers=workers))
     for shard in quarantined[:NAMES_SHOWN]:
         suffix = " and unavailable" if is_unavailable(shard, state) else ""
-        found.append(
+        text = (
             f"shard {shard.id} is in quarantine{suffix}: {shard.quarantine}; this ends ten minutes after the last "
             f"crash; to end it now, which loses no data, run `clusterctl shards release {shard.id}`"
         )
+        found.append(Problem(text))
     if len(quarantined) > NAMES_SHOWN:
         more = quarantined[NAMES_SHOWN:]
-        found.append(f"{_count(more, 'more shard')} in quarantine: {_ids(more)}")
+        found.append(Problem(f"{_count(more, 'more shard')} in quarantine: {_ids(more)}"))
     if unavailable:
         primaries = sorted({shard.primary for shard in unavailable})
-        found.append(
+        text = (
             f"{_count(unavailable, 'shard')} unavailable: {_ids(unavailable)}; restart {format_names(primaries)}, "
             "or see `clusterctl shards recover --help` if the data is gone"
         )
+        found.append(_naming(text, workers=filter(None, primaries)))
     return found
 
 
@@ -663,7 +715,7 @@ def _describe_name_clash(other: OtherCluster) -> str:
     )
 
 
-def _maintenance_problems(state: State, inputs: StatusInputs) -> list[str]:
+def _maintenance_problems(state: State, inputs: StatusInputs) -> list[Problem]:
     names = [
         name
         for name, metrics in sorted(inputs.metrics.items())
@@ -671,32 +723,33 @@ def _maintenance_problems(state: State, inputs: StatusInputs) -> list[str]:
     ]
     if not names:
         return []
-    return [
+    text = (
         f"Consul's maintenance mode is on for {format_names(names)}: new tasks go to other workers where possible, "
         "but shards and cron jobs stay; see `consul maint` there"
-    ]
+    )
+    return [_naming(text, workers=names)]
 
 
-def _certificate_problems(state: State, inputs: StatusInputs) -> list[str]:
+def _certificate_problems(state: State, inputs: StatusInputs) -> list[Problem]:
     """Report expiring certificates in one message, because those issued together expire together."""
-    expires_ms = {f"master {master.id}": master.certificate_expires_unix_ms for master in inputs.masters}
-    serving = [
-        (id, metrics) for id, metrics in inputs.metrics.items() if (node := state.nodes.get(id)) and node.is_serving
-    ]
-    expires_ms |= {f"worker {id}": metrics.certificate_expires_unix_ms for id, metrics in serving}
+    expires_ms = {ProblemSubject("master", each.id): each.certificate_expires_unix_ms for each in inputs.masters}
+    for name, metrics in inputs.metrics.items():
+        if name in state.nodes and state.nodes[name].is_serving:
+            expires_ms[ProblemSubject("worker", name)] = metrics.certificate_expires_unix_ms
     limit_ms = inputs.now_ms + RENEWAL_WINDOW.total_seconds() * 1_000
-    soon = sorted((at_ms, who) for who, at_ms in expires_ms.items() if 0 < at_ms < limit_ms)
+    soon = sorted((at_ms, daemon) for daemon, at_ms in expires_ms.items() if 0 < at_ms < limit_ms)
     if not soon:
         return []
-    first_ms, who = soon[0]
-    role, _, name = who.partition(" ")
+    first_ms, (role, name) = soon[0]
+    daemons = [daemon for _, daemon in soon]
     when = f"in {format_duration((first_ms - inputs.now_ms) / 1_000)}" if first_ms > inputs.now_ms else "now"
-    names = format_names([who for _, who in soon])
+    names = format_names([f"{daemon.kind} {daemon.id}" for daemon in daemons])
     which = f"certificate of {names} expires" if len(soon) == 1 else f"certificates of {names} expire, the first"
-    return [
+    text = (
         f"the {which} {when}; connections will then fail; run `clusterctl certs issue --role {role} --id {name}`, "
         "and copy the files to its host; `clusterctl certs status` shows why it was not renewed"
-    ]
+    )
+    return [Problem(text, subjects=tuple(daemons[:NAMES_SHOWN]))]
 
 
 def _replica_problems(state: State, inputs: StatusInputs) -> list[str]:

@@ -527,7 +527,9 @@ class Launcher:
         report.started_unix_ms = self._clock.wall_ms()
 
     def _report_running(self, run: CronRun, report: session_pb2.LaunchReport) -> None:
-        run.running = report_of(run.key, types_pb2.LAUNCH_STATE_RUNNING, started_unix_ms=report.started_unix_ms)
+        run.running = report_of(
+            run.key, types_pb2.LAUNCH_STATE_RUNNING, started_unix_ms=report.started_unix_ms, task_id=report.task_id
+        )
         self._on_report(run.running)
 
     async def _run_task(self, run: CronRun, report: session_pb2.LaunchReport) -> None:
@@ -538,7 +540,12 @@ class Launcher:
         self._note_start(run, report)
         timeout_s = run.dispatch.spec.timeout_s
         self._report_running(run, report)
-        task = self._launch_task(run.dispatch, run.output.feed)
+
+        def on_submitted(task_id: str) -> None:
+            report.task_id = task_id
+            self._report_running(run, report)
+
+        task = self._launch_task(run.dispatch, run.output.feed, on_submitted)
         stopped = asyncio.create_task(run.stop.wait())
         try:
             await asyncio.wait({task.outcome, stopped}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)

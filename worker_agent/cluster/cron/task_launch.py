@@ -23,5 +23,5 @@ class SubmittedTask(Protocol):
         """Stop watching. The task is not affected."""
 
 
-LaunchTask = Callable[[LaunchDispatch, Callable[[bytes], None]], SubmittedTask]
-"""Submits a launch's task. The second argument takes the run's output."""
+LaunchTask = Callable[[LaunchDispatch, Callable[[bytes], None], Callable[[str], None]], SubmittedTask]
+"""Submits a launch's task. The second argument takes the run's output, and the third the task's id."""

@@ -130,7 +130,7 @@ def job_text(view: records.CronJobView, cron_paused: bool = False) -> str:
     described = facts(
         [
             ("job", f"{spec.id} (P{spec.priority_class}, from {job.source or 'unknown'})"),
-            ("schedule", f"{spec.schedule} ({_zone_name(spec)})"),
+            ("schedule", f"{spec.schedule} ({zone_name(spec)})"),
             *[(name, value) for name, value in optional if value],
             ("owner", owner_text(job)),
             ("standbys", names(job.standbys)),
@@ -212,8 +212,8 @@ def next_times_text(view: records.CronJobView, cron_paused: bool = False) -> str
     schedule, zone = _schedule(spec)
     columns = [Column("NEXT, UTC")]
     rows = [[_day_and_time(at, UTC)] for at in view.next_unix_ms]
-    if zone is not None and _zone_name(spec) != "UTC":
-        columns.insert(0, Column(f"NEXT, {_zone_name(spec)}"))
+    if zone is not None and zone_name(spec) != "UTC":
+        columns.insert(0, Column(f"NEXT, {zone_name(spec)}"))
         rows = [[_day_and_time(at, zone), *row] for at, row in zip(view.next_unix_ms, rows, strict=True)]
     columns.append(Column("IN", right=True))
     notes = [clock_note(schedule, WallMs(at)) if schedule else "" for at in view.next_unix_ms]
@@ -231,14 +231,15 @@ def next_times_text(view: records.CronJobView, cron_paused: bool = False) -> str
     return text
 
 
-def _zone_name(spec: records.CronJobSpec) -> str:
+def zone_name(spec: records.CronJobSpec) -> str:
+    """Return a job's time zone. One in its schedule takes precedence."""
     return split_zone(spec.schedule)[0] or spec.time_zone
 
 
 def _schedule(spec: records.CronJobSpec) -> tuple[Schedule | None, tzinfo | None]:
     """Return the schedule and zone, or (None, None) if this client's parser or time zone database lacks support."""
     try:
-        return compile_schedule(spec.schedule, spec.time_zone), load_zone(_zone_name(spec))
+        return compile_schedule(spec.schedule, spec.time_zone), load_zone(zone_name(spec))
     except InvalidRequest:
         return None, None
 

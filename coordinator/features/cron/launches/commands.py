@@ -19,6 +19,7 @@ def report(report: Report, retry_at_ms: int) -> command_pb2.Command:
             scheduled_at_unix_ms=message.scheduled_at_unix_ms,
             attempt=message.attempt,
             started_unix_ms=message.started_unix_ms,
+            task_id=message.task_id,
         )
         return command_pb2.Command(start_launch=start)
     finish = command_pb2.FinishLaunch(
@@ -31,6 +32,7 @@ def report(report: Report, retry_at_ms: int) -> command_pb2.Command:
         finished_unix_ms=message.finished_unix_ms,
         exit_status=message.exit_status,
         output=message.output,
+        task_id=message.task_id,
         retry_at_unix_ms=retry_at_ms,
     )
     return command_pb2.Command(finish_launch=finish)

@@ -89,7 +89,9 @@ def evaluate_report(launch: Launch | None, report: Report) -> str | None:
     if report.node_id != launch.worker:
         return f"this attempt belongs to {launch.worker}"
     if message.state == launch.state.value:
-        return ""
+        # A launch starts before it submits its task, so a second report of the start brings the task's id.
+        has_new_task = launch.state is LaunchState.RUNNING and message.task_id not in ("", launch.task_id)
+        return None if has_new_task else ""
     if launch.state.has_ended:
         return f"the launch has ended as {launch.state.name}"
     if message.state == types_pb2.LAUNCH_STATE_RUNNING or report.is_final or report.is_loss:

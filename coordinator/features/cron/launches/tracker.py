@@ -191,6 +191,8 @@ class LaunchTracker:
 
     def on_report(self, at: Moment, report: Report) -> list[Action]:
         """Handle a worker's report. A new report is held until the launch is next reconciled."""
+        if self._state.cluster_version < 3:
+            report.message.ClearField("task_id")  # It cannot be stored yet, so every resent report would seem new.
         launch = LAUNCHES.of(self._state).get(report.key)
         refusal = evaluate_report(launch, report)
         if refusal is not None or launch is None:

@@ -16,6 +16,7 @@ A run's fencing token is (job, scheduled time, attempt). Reports for another att
                  -> MISSED, or the last attempt's result    LoseLaunch: no worker is available
     COMMITTED    -> RUNNING      StartLaunch
                  -> COMMITTED, WAITING, CANCELLED    DeclineLaunch
+    RUNNING      -> (unchanged, with a task_id)    StartLaunch
     COMMITTED,   -> SUCCEEDED, FAILED, TIMED_OUT, CANCELLED, LOST    FinishLaunch
     RUNNING      -> WAITING      FinishLaunch or LoseLaunch with a retry time
                  -> COMMITTED    LoseLaunch with a worker for the next attempt
@@ -269,6 +270,11 @@ def _describe(launch: Launch) -> str:
     return f"the launch of {launch.job_id} at {_format_time(launch.scheduled_at_ms)}"
 
 
+def _task_id(draft: Draft, launch: Launch, reported_id: str) -> str:
+    """Return the task id to store. All attempts of a launch share one task, and an older master would store none."""
+    return reported_id if reported_id and draft.cluster_version >= 3 else launch.task_id
+
+
 def start_launch(draft: Draft, command: command_pb2.StartLaunch) -> None:
     """Mark an attempt as RUNNING."""
     launch = _require_attempt(draft, command.job_id, command.scheduled_at_unix_ms, command.attempt)
@@ -280,6 +286,7 @@ def start_launch(draft: Draft, command: command_pb2.StartLaunch) -> None:
             state=LaunchState.RUNNING,
             reason="",
             started_ms=WallMs(command.started_unix_ms or draft.time_ms),
+            task_id=_task_id(draft, launch, command.task_id),
         ),
     )
 
@@ -300,6 +307,7 @@ def finish_launch(draft: Draft, command: command_pb2.FinishLaunch) -> None:
         finished_ms=WallMs(command.finished_unix_ms or draft.time_ms),
         exit_status=command.exit_status,
         output=command.output[-OUTPUT_BYTES_MAX:],
+        task_id=_task_id(draft, launch, command.task_id),
     )
     will_retry = bool(command.retry_at_unix_ms) and not launch.cancel_reason
     if will_retry and state not in _RETRIED_RESULTS:

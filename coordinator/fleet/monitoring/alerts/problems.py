@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from coordinator.api.v1.alert_types_pb2 import AlertRule
 from coordinator.common.config.sections.alerts import AlertSettings
 from coordinator.common.model import NodeState, WallMs
 from coordinator.common.model.formatting import format_duration, format_names
+from coordinator.common.model.problem import ProblemSubject, name_subjects
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Problem
 from coordinator.features.cron.machine.tables import definitions
@@ -66,7 +67,8 @@ def alert_problems(state: State, monitor: Monitor, settings: AlertSettings, now_
                 groups.setdefault((seen.cause, (name, subject) in silenced), {})[subject] = seen.values
         for (cause, is_silenced), subjects in groups.items():
             is_critical = rules[name].severity == "critical" and not is_silenced
-            yield Problem(_describe(rules[name], cause, subjects, is_silenced), is_critical)
+            text = _describe(rules[name], cause, subjects, is_silenced)
+            yield Problem(text, is_critical, _named_by(rules[name], subjects))
     used_channels = {channel for rule in evaluation.rules.values() for channel in rule.channels}
     used_channels.update(job.spec.alert_channel for job in definitions(state).values())
     for channel in sorted(settings.urls.keys() - used_channels):
@@ -80,6 +82,17 @@ def _is_absent_worker(state: State, subject: str) -> bool:
         return False
     node = state.nodes.get(name)
     return node is None or node.is_suspect or node.state in (NodeState.DOWN, NodeState.LEFT)
+
+
+def _named_by(rule: AlertRule, alert_subjects: Iterable[str]) -> tuple[ProblemSubject, ...]:
+    """Return the workers or pools of a rule's alerts, and the rule."""
+    ids = [each.partition("/")[2] for each in alert_subjects]
+    of_rule = name_subjects("alert", [rule.name])
+    if rule.scope == "node":
+        return name_subjects("worker", ids) + of_rule
+    if rule.scope == "pool":
+        return name_subjects("pool", ids) + of_rule
+    return of_rule
 
 
 def _describe(rule: AlertRule, cause: str, values_by_subject: Mapping[str, str], is_silenced: bool) -> str:

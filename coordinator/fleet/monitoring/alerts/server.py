@@ -17,8 +17,9 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import WallMs
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.model.extras import check_extra
+from coordinator.common.model.problem import name_subjects
 from coordinator.core.machine.state import State
-from coordinator.core.serving import Master, MetricsContext, ServerPart, Service
+from coordinator.core.serving import Master, MetricsContext, Problem, ServerPart, Service
 from coordinator.fleet.monitoring.alerts.cron_metrics import MissedLaunches, publish_cron_metrics
 from coordinator.fleet.monitoring.alerts.delivery import deliver_notifications
 from coordinator.fleet.monitoring.alerts.evaluation import Evaluation
@@ -75,14 +76,15 @@ def _register_metrics(context: MetricsContext) -> None:
     context.on_transition(context.master.shared(MissedLaunches).on_transition)
 
 
-def _problems(state: State, now_ms: WallMs) -> Iterator[str]:
+def _problems(state: State, now_ms: WallMs) -> Iterator[Problem]:
     for channel in channel_views(state):
         if channel.error:
             advice = "check its URL, then run `clusterctl alerts test`"
-            yield f"alert channel {channel.name} is failing: {channel.error}; {advice}"
+            yield Problem(f"alert channel {channel.name} is failing: {channel.error}; {advice}")
     for rule in RULES.sorted_rows(state):
         for key, problem in find_problems(rule):
-            yield f"alert rule {rule.name} is invalid in this release: {key} {problem}"
+            text = f"alert rule {rule.name} is invalid in this release: {key} {problem}"
+            yield Problem(text, subjects=name_subjects("alert", [rule.name]))
 
 
 def _check_libraries(config: ClusterConfig) -> None:

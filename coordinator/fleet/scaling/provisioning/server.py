@@ -7,7 +7,7 @@ from coordinator.api.v1 import provisioning_pb2_grpc as rpc
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.provisioning_types_pb2 import ReplaceInstance
-from coordinator.core.serving import Call, Master, Problem, ServerPart, Service
+from coordinator.core.serving import Call, Master, ServerPart, Service
 from coordinator.fleet.scaling.provisioning.machine import MANAGED_INSTANCES, MANAGED_POOLS
 from coordinator.fleet.scaling.provisioning.model import REASONS_V1, Reason
 from coordinator.fleet.scaling.provisioning.status import problems
@@ -41,5 +41,5 @@ PART = ServerPart(
             "coordinator.v1.ProvisioningService", ProvisioningService, rpc.add_ProvisioningServiceServicer_to_server
         )
     ],
-    diagnose=lambda master, state: [Problem(text, is_critical=True) for text in problems(state)],
+    diagnose=lambda master, state: problems(state),
 )

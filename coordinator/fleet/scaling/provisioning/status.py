@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from coordinator.common.model.problem import name_subjects
 from coordinator.core.machine.state import State
+from coordinator.core.serving import Problem
 from coordinator.fleet.scaling.provisioning.machine import MANAGED_INSTANCES, MANAGED_POOLS, get_pool
 from coordinator.fleet.scaling.provisioning.model import Phase
 from coordinator.fleet.tasks.catalog import INSTANCES
@@ -68,10 +70,12 @@ def failing_pools(state: State) -> list[PoolStatus]:
     return [status for status in statuses if status.is_failing]
 
 
-def problems(state: State) -> Iterator[str]:
-    """Yield warnings for `clusterctl status`."""
+def problems(state: State) -> Iterator[Problem]:
+    """Yield the problems for `clusterctl status`."""
     for status in failing_pools(state):
-        yield f"pool {status.pool} cannot start instances ({status.failures} failed): {status.error}"
+        text = f"pool {status.pool} cannot start instances ({status.failures} failed): {status.error}"
+        yield Problem(text, is_critical=True, subjects=name_subjects("pool_scaling", [status.pool]))
     for pool in MANAGED_POOLS.sorted_rows(state):
         if pool.provisioner_error:
-            yield f"the provisioner of pool {pool.name} is failing: {pool.provisioner_error}"
+            text = f"the provisioner of pool {pool.name} is failing: {pool.provisioner_error}"
+            yield Problem(text, is_critical=True, subjects=name_subjects("pool_scaling", [pool.name]))

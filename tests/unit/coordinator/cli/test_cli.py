@@ -29,6 +29,7 @@ from coordinator.cli.moves import move_text, moves_table
 from coordinator.cli.nodes import node_text, nodes_table
 from coordinator.cli.shards import shards_table
 from coordinator.cli.status import status_text
+from coordinator.cli.verdict import evaluate_health
 from coordinator.common.config.loader import render
 from coordinator.common.config.sections.cron import CronSettings
 from coordinator.common.config.settings import ClusterConfig
@@ -252,7 +253,7 @@ class TestViews:
             shards=256,
             masters=[records.Master(id="m1", role="leader", grpc_address="127.0.0.1:7101")],
         )
-        text = status_text(answer)
+        text = status_text(answer, evaluate_health(answer))
         assert text.startswith("warning: worker w2 is down")
         assert "2 active, 1 down" in text
         assert_fits(text)

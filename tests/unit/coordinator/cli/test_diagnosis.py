@@ -109,9 +109,12 @@ def test_a_missing_raft_connection_names_the_port(survey: Survey) -> None:
 
 
 def test_a_silent_shard_is_reported_once(survey: Survey) -> None:
-    """Every pool sees the same outage."""
+    """Every pool sees the same outage. It counts as one problem, as in `clusterctl status`."""
     survey.queues = [QueueSummary(pool, "high", 0, 0, 0, 0, 0, 0, None, [7]) for pool in "ab"]
-    assert problem(survey).startswith("queues failed: tasks are missing from counts and lists: shard 7 did not answer")
+    assert [(each.check, each.result, each.detail) for each in evaluate(survey) if each.result != "ok"] == [
+        ("cluster", "warning", "1 problem needs attention"),
+        ("queues", "failed", "tasks are missing from counts and lists: shard 7 did not answer"),
+    ]
 
 
 def instance(name: str, state: records.RolloutState, version: str) -> records.InstanceRollout:

@@ -443,3 +443,21 @@ def test_a_machine_that_is_down_gets_the_commands_to_rejoin_or_remove_it() -> No
     assert "`clusterctl machines remove m3.example`" in advice
     for state in (fixed, only_master):
         assert "machines remove" not in " ".join(problems(state, inputs))
+
+
+def test_a_problem_lists_what_it_names() -> None:
+    """A line that several workers share names each of them, up to the five that its text has."""
+    state = whole_cluster()
+    for number in range(3, 10):
+        state = with_node(state, node(f"w{number}", NodeState.DOWN))
+    state = JOBS.with_rows(state, Map(loop_01=replace(JOBS.of(state)["loop_01"], owner="")))
+    inputs = replace(ALL_WELL, masters=[master("m1"), master("m2"), master("m3", "refused")])
+    fill_status(response := cluster_pb2.GetStatusResponse(), state, inputs)
+    details = response.problem_details
+    assert [each.text for each in details] == list(response.problems)
+    assert [each.is_critical for each in details] == [True, False, False]
+    assert [[f"{subject.kind} {subject.id}" for subject in each.subjects] for each in details] == [
+        ["master m3"],
+        [f"worker w{number}" for number in range(3, 8)],
+        ["cron_job loop_01"],
+    ]

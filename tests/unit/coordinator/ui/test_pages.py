@@ -129,20 +129,17 @@ async def test_cron_launches_do_not_hide_decisions() -> None:
     assert "Move 8: done: added replica on w1" in await render_path("/", quiet_cluster(log))
 
 
-async def test_a_capacity_emergency_has_a_cause_and_a_next_step() -> None:
-    """The health card names only the metrics behind its verdict."""
+async def test_a_moment_of_high_cpu_usage_does_not_change_the_verdict() -> None:
+    """The headline is that of `clusterctl status`, and the page says why the tile differs."""
     cluster = quiet_cluster([])
-    cluster.metrics.capacity.return_value = GetCapacityResponse(
-        level="emergency",
-        indicators=[
-            CapacityIndicator(metric="error_rate", title=title, unit="%", value=40, level=level, thresholds=[1])
-            for title, level in (("Error rate", "emergency"), ("Disk usage", "ok"))
-        ],
+    cluster.status.return_value = records.GetStatusResponse(leader_id="m1")
+    cpu = CapacityIndicator(
+        metric="cpu_percent", title="CPU usage", unit="%", value=99, level="emergency", thresholds=[1]
     )
+    cluster.metrics.capacity.return_value = GetCapacityResponse(level="emergency", indicators=[cpu])
     text = await render_path("/", cluster)
-    assert "Error rate is 40%" in text
-    assert "Disk usage is" not in text
-    assert "Next: run" in text
+    assert "The cluster is healthy" in text
+    assert "High load counts as a problem once" in text
 
 
 async def test_commands_in_an_alert_are_shown_as_code() -> None:

@@ -186,7 +186,7 @@ def test_the_status_names_the_job_that_blocks_a_drain() -> None:
     job = CronJob(CronJobSpec("train", "* * * * *", required_labels=labels), owner="w1")
     state = with_job_decisions(with_jobs(cluster(nodes), job), PLANNER)
     (warning,) = cron_status.problems(state, NOW_MS)
-    assert warning.startswith("the drain of w1 cannot end: no other worker can own these cron jobs of w1: train;")
+    assert warning.text.startswith("the drain of w1 cannot end: no other worker can own these cron jobs of w1: train;")
     assert not cron_status.problems(with_node(state, replace(worker("w2"), labels=labels)), NOW_MS)
 
 

@@ -39,7 +39,8 @@ def test_a_shared_budget_warns_and_then_is_the_first_problem(tmp_path: Path) -> 
         leader.monitor.on_heartbeat("w1", Heartbeat(samples=[measure(driver).to_proto(Subject("node"))]))
         leader.clock.advance(1)
         leader.monitor.refresh(leader.state)
-        return [*alert_problems(leader.state, leader.monitor, leader.config.alerts, leader.clock.wall_ms())]
+        found = alert_problems(leader.state, leader.monitor, leader.config.alerts, leader.clock.wall_ms())
+        return [(each.text, each.is_critical) for each in found]
 
     command = "and `clusterctl quota set cluster tokens_per_month=AMOUNT` raises it"
     assert driver.spend(97)
@@ -60,7 +61,7 @@ def test_a_budget_above_its_cap_is_spent_although_nobody_was_refused(tmp_path: P
     leader.clock.advance(1)
     leader.monitor.refresh(leader.state)
     assert observe(leader.monitor, leader.state, BUILT_IN["budget_nearly_spent"])["cluster"].holds is False
-    ((text, _),) = alert_problems(leader.state, leader.monitor, leader.config.alerts, leader.clock.wall_ms())
+    ((text, *_),) = alert_problems(leader.state, leader.monitor, leader.config.alerts, leader.clock.wall_ms())
     assert "tokens_per_month is spent, at 1,000 of 100" in text
     assert "`clusterctl quota reset`" in text
 

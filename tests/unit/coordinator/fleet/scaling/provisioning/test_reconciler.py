@@ -133,7 +133,7 @@ def test_failed_starts_back_off_across_leaders(outcome: str) -> None:
         fleet.converge(6)
     assert list(fleet.status.ready) == fleet.started[:2]
     assert 6 < len(fleet.started) <= 6 + 8  # The delays 2 + 4 + ... + 256 s fit in ten minutes.
-    assert "cannot start instances" in next(problems(fleet.state))
+    assert "cannot start instances" in next(problems(fleet.state)).text
     assert decode_snapshot(encode_snapshot(fleet.state)).tables == fleet.state.tables
     fleet.outcome = "ready"
     fleet.converge(6, 350)
@@ -245,7 +245,7 @@ async def test_a_hung_provisioner_blocks_nothing() -> None:
     finally:
         release.set()
     assert hung.list.call_count <= 1
-    start, listing = problems(fleet.state)
+    start, listing = (each.text for each in problems(fleet.state))
     assert "not ready after 180 s" in start
     assert "listing instances takes more than 30 s" in listing
 
