@@ -26,7 +26,41 @@ _UNCHANGED = [
     "\\[\nx\n+ y \\\\[2pt]\n\\]",
     r"\\server\share, C:\Users\.config and \d+\.\d+",
 ]
+_LITERAL = [
+    r"C:\data\*.txt and D:\logs\*.log",
+    r"C:\_temp, C:\#1\$Recycle.Bin\~old\[a]\!b\-c\&d and C:\v1\.git",
+    r"C:\Users\<name>\__init__.py and D:\学习\_temp",
+    r"C:\My Files\_old and C:\Program Files (x86)\*",
+    r"\\server\_share\*, \\?\C:\_a and \\.\pipe\_b",
+    r".\_build, ..\*, ~\_a, %TEMP%\* and $env:TEMP\*",
+    r"src\*.js, src\app\_b and C:\src\**\*.cs",
+    r"C:\a\**, D:\b\**",
+    r"^\d+_\w+_\d+$ and \d+\*\d+",
+    r"192\.168\.1\.1, \+?[0-9]+, [a\-z], ^\*+ and grep 'a\|b'",
+    r"^.*foo.*$ and (.*)-(.*)",
+    "del *.* or *.py,*.md",
+    "C:\\data\\\nC:\\\ndocker run \\\n--rm",
+    r"$a\_b \* c$ and \(\|x\| \# y\)",
+]
+PARAGRAPHS = [
+    *(Case(text, text) for text in _LITERAL),
+    Case(r"**C:\data\*.txt**, *C:\_temp* and **C:\data\**.", r"C:\data\*.txt, C:\_temp and C:\data\."),
+    Case(r"打开**C:\_temp**文件夹", r"打开C:\_temp文件夹"),
+    Case(r"[C:\_temp](https://a.example)", r"C:\_temp (a.example)"),
+    Case(
+        r"snake\_case, 5\*3, test\_\*.py, \`a\`, \<b\>, C\# and a \| b",
+        "snake_case, 5*3, test_*.py, `a`, <b>, C# and a | b",
+    ),
+    Case(r"C:\data is \*not bold\* and costs \$5", r"C:\data is *not bold* and costs $5"),
+    Case(r"In C:\data, my\_file", r"In C:\data, my_file"),
+    Case(r"`C:\data` or $\alpha$ has my\_file", r"C:\data or $\alpha$ has my_file"),
+    Case("\\# a\n\\- b\n\\+ c\n1\\. d\n**2\\.** e\n\\-\\-\\-", "# a\n- b\n+ c\n1. d\n2. e\n---"),
+    Case("one\\\ntwo *...and so on.*", "one\ntwo ...and so on."),
+]
+"""Paths, patterns and escapes. Each is one paragraph, and `shown` has its exact spacing."""
 CASES = [
+    *PARAGRAPHS,
+    Case("| a |\n|-|\n| `ls | wc` |\n| $|x|$ | surplus |", "a ls | wc $|x|$ | surplus"),
     *(Case(text, text) for text in _UNCHANGED),
     Case("**2*3*4** is *24*", "2*3*4 is 24"),
     Case("这是**重点**内容 «*oui*»", "这是重点内容 «oui»"),

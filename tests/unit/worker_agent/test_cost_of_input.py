@@ -386,6 +386,8 @@ LINEAR: dict[str, list[Place]] = {
         bytes_max=mail_text.TEXT_CHARS_MAX,
     ),
     "Markdown for a channel": marks("[", "*a ", "[a](", "`a` ", "> ", "- a\n", "&#", "<", "*_"),
+    "backslashes": marks("\\*", "a\\a_", "\\a "),
+    "a row with surplus cells": markdowns(lambda n: "a|b\n-|-\n" + "\\($a `|" * n, 320, size_max=MARKS_MAX // 4 - 10),
     "formulas that never end": marks("\\(", "\\[\n", "$a_ ", "$$a\n"),
     "a reply that is too long for Markdown": texts(
         lambda text: markdown("a" * MARKDOWN_CHARS_MAX + text), " ", "a\n", "\U0001f600", MARKS

@@ -1,4 +1,4 @@
-"""Rules for markdown-it-py that keep formulas, paths and regular expressions as they were written.
+"""Rules for markdown-it-py that keep formulas as they were written.
 
 The pages have the same rules in coordinator/common/web/static/formulas.js.
 """
@@ -18,15 +18,13 @@ _VERBATIM = re.compile(
     | \\\[ (?:(?!\\\[)[^`])*? \\\]
     | \$\$ (?=[^$]*[\\^_]) [^$`]+ \$\$                     # Without TeX between them, dollar signs are prices.
     | \$ (?=[^$]*[\\^_]) [^$`\s] [^$`\n]* (?<![\s\\]) \$ (?![0-9A-Za-z])
-    | \\ [\\{},;:%^?/="'@]                                 # These are no markup, so nobody means to escape them.
-    | (?<![0-9]) \\ [.()]                                  # After a number, it keeps a list from starting.
     """,
     re.VERBOSE,
 )
 
 
 def inline_formula(state: StateInline, is_silent: bool) -> bool:
-    """Take a formula, or a backslash that escapes no markup, as text."""
+    """Take a formula as text."""
     match = _VERBATIM.match(state.src, state.pos, state.posMax)
     if not match:
         return False

@@ -16,7 +16,9 @@ from markdown_it import MarkdownIt
 from markdown_it.rules_core import StateCore
 from markdown_it.token import Token
 
+from worker_agent.channels.formatting.backslashes import literal_markup
 from worker_agent.channels.formatting.formulas import block_formula, inline_formula
+from worker_agent.channels.formatting.rows import refit_rows
 from worker_agent.runtime.browser.sites import site_of
 
 MARKDOWN_CHARS_MAX = 100_000
@@ -32,9 +34,10 @@ HOST_LETTERS_MAX = 32
 _MARK = re.compile(r"[\r\n*_~`|<>&\\\]!#$%:=@^{}+-]|[0-9][.)]")
 _TABLE_RULE = re.compile(r"[-|:> \t]+")
 _LINE_BREAK = re.compile(r"<br ?/?>", re.IGNORECASE)
-_WORD_END = re.compile(r"[A-Za-z0-9\u00c0-\u052f/=)\]%°²³€]\Z")
+_WORD_END = re.compile(r"[A-Za-z0-9\u00c0-\u052f/\\=)\]%°²³€]\Z")
 """What precedes a * or _ in a formula, a path or a URL. The letters are Latin, Greek and Cyrillic only, because
 Chinese has no spaces around emphasis."""
+_EXTENSION_START = re.compile(r"\.(?!\.)")
 
 
 @cache
@@ -43,6 +46,7 @@ def parser() -> MarkdownIt:
     markdown = MarkdownIt("js-default", {"breaks": True})
     markdown.disable("reference")
     markdown.block.ruler.after("fence", "formula", block_formula, {"alt": ["paragraph"]})
+    markdown.core.ruler.after("block", "refit_rows", refit_rows)
     markdown.core.ruler.at("inline", _parse_inline)
     markdown.core.ruler.push("literal_markers", _keep_literal_markers)
     markdown.core.ruler.push("cell_breaks", _break_cells)
@@ -63,6 +67,7 @@ def _inline_parser() -> MarkdownIt:
     """Return a parser for the text of a block. In the main one, this limit would drop the items of nested lists."""
     markdown = _InlineParser("js-default", {"maxNesting": LABEL_DEPTH_MAX})
     markdown.inline.ruler.before("escape", "formula", inline_formula)
+    markdown.inline.ruler.after("formula", "literal_markup", literal_markup)
     # A mail program would fetch an image, as for a link's preview. Without its rule, it is parsed as "!" and a link.
     return markdown.disable("image")
 
@@ -140,9 +145,12 @@ def _keep_literal_markers(state: StateCore) -> None:
     for block in state.tokens:
         openings: list[tuple[Token, bool]] = []
         text_before = ""
-        for token in block.children or []:
+        tokens = block.children or []
+        for index, token in enumerate(tokens):
             if token.type in ("em_open", "strong_open"):
-                is_literal = token.markup == "__" or bool(_WORD_END.search(text_before[-1:]))
+                is_beside_dot = text_before.endswith(".") or bool(_EXTENSION_START.match(tokens[index + 1].content))
+                is_wildcard = token.markup == "*" and is_beside_dot  # As in ".*" and "*.py".
+                is_literal = is_wildcard or token.markup == "__" or bool(_WORD_END.search(text_before[-1:]))
                 openings.append((token, is_literal))
             elif token.type in ("em_close", "strong_close"):
                 opening, is_literal = openings.pop()

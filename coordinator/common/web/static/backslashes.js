@@ -2,6 +2,7 @@
 //
 // "\*" is an escape in "5\*3", and two characters in "C:\data\*.txt". The word around it decides. A writer who has
 // left one backslash of a word unescaped has escaped none, so such a word is literal.
+// The channels have the same rule in worker_agent/channels/formatting/backslashes.py.
 
 /** Longer fences are not recognized, which keeps the time linear. */
 export const CODE_SPAN = /(?<![`\\])(`{1,3})(?!`).*?(?<!`)\1(?!`)/g;

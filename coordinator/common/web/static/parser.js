@@ -1,5 +1,5 @@
 // Parse a model's Markdown so that no character of a number, a name or an address is lost.
-// tests/support/markdown_cases.py has the cases that the channels must show in the same way.
+// The channels follow the same rules, and tests/support/markdown_cases.py holds both to them.
 import { literalMarkup } from "./backslashes.js";
 import { blockFormula, inlineFormula } from "./formulas.js";
 import { refitRows } from "./rows.js";

@@ -2,6 +2,7 @@
 //
 // The parser divides a row at every unescaped pipe, even in code, and drops the cells that the header has no column
 // for. So a row that does not fit its header is divided again here.
+// The channels have the same rule in worker_agent/channels/formatting/rows.py.
 import { anyOf, CODE_SPAN } from "./backslashes.js";
 
 // In both patterns, a match that is a single pipe ends a cell. Any other match is skipped.

@@ -8,43 +8,12 @@ import pytest
 from playwright.async_api import FilePayload, Locator, Page, expect
 
 from tests.support.chat_page import button, replies, send, sign_in
-from tests.support.markdown_cases import Case
+from tests.support.markdown_cases import PARAGRAPHS
 from tests.support.servers.scripted_model import script
 from tests.support.threads import Chats
 
 pytestmark = [pytest.mark.full, pytest.mark.asyncio(loop_scope="module")]
 
-LITERAL = [
-    r"C:\data\*.txt and D:\logs\*.log",
-    r"C:\_temp, C:\#1\$Recycle.Bin\~old\[a]\!b\-c\&d and C:\v1\.git",
-    r"C:\Users\<name>\__init__.py and D:\学习\_temp",
-    r"C:\My Files\_old and C:\Program Files (x86)\*",
-    r"\\server\_share\*, \\?\C:\_a and \\.\pipe\_b",
-    r".\_build, ..\*, ~\_a, %TEMP%\* and $env:TEMP\*",
-    r"src\*.js, src\app\_b and C:\src\**\*.cs",
-    r"C:\a\**, D:\b\**",
-    r"^\d+_\w+_\d+$ and \d+\*\d+",
-    r"192\.168\.1\.1, \+?[0-9]+, [a\-z], ^\*+ and grep 'a\|b'",
-    r"^.*foo.*$ and (.*)-(.*)",
-    "del *.* or *.py,*.md",
-    "C:\\data\\\nC:\\\ndocker run \\\n--rm",
-    r"$a\_b \* c$ and \(\|x\| \# y\)",
-]
-PARAGRAPHS = [
-    *(Case(text, text) for text in LITERAL),
-    Case(r"**C:\data\*.txt**, *C:\_temp* and **C:\data\**.", r"C:\data\*.txt, C:\_temp and C:\data\."),
-    Case(r"打开**C:\_temp**文件夹", r"打开C:\_temp文件夹"),
-    Case(r"[C:\_temp](https://a.example)", r"C:\_temp (a.example)"),
-    Case(
-        r"snake\_case, 5\*3, test\_\*.py, \`a\`, \<b\>, C\# and a \| b",
-        "snake_case, 5*3, test_*.py, `a`, <b>, C# and a | b",
-    ),
-    Case(r"C:\data is \*not bold\* and costs \$5", r"C:\data is *not bold* and costs $5"),
-    Case(r"In C:\data, my\_file", r"In C:\data, my_file"),
-    Case(r"`C:\data` or $\alpha$ has my\_file", r"C:\data or $\alpha$ has my_file"),
-    Case("\\# a\n\\- b\n\\+ c\n1\\. d\n**2\\.** e\n\\-\\-\\-", "# a\n- b\n+ c\n1. d\n2. e\n---"),
-    Case("one\\\ntwo *...and so on.*", "one\ntwo ...and so on."),
-]
 CELLS_BY_ROW = {
     "| `ls | wc` | counts files |": ["ls | wc", "counts files"],
     "| or | `a || b`, ``c|`d`` |": ["or", "a || b, c|`d"],
