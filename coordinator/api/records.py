@@ -3345,6 +3345,14 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     stored."""
     argument_names: Sequence[str] = field(default_factory=list)
     """On "user": the names of the other arguments that its turn was given. Their values are in the task's record."""
+    effect_step_names: Sequence[str] = field(default_factory=list)
+    """On "end": the calls of `ctx.step` that the turn has made, including failed ones, each name once. On
+    "rewind": those of the superseded turns."""
+    approved_prompts: Sequence[str] = field(default_factory=list)
+    """On "rewind": the beginning of each question that was approved in the superseded turns."""
+    has_unlisted_effects: bool = False
+    """On "end" and "rewind": more may have happened than those two fields list, because there was too much of it,
+    or because the rewind has cancelled a running turn."""
     senders: Sequence[str] = field(default_factory=list)
     """Only between a handler and its task's owner: see TaskQuestion."""
     until_unix_ms: int = 0

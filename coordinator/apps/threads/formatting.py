@@ -27,8 +27,7 @@ def describe(event: ThreadEvent, tool_chars_max: int = TOOL_CHARS_MAX) -> str:
     elif event.type == "waiting":
         lines = [event.text, event.waiting_reason]
     elif event.type == "rewind":
-        tools = f"; these tools had run: {', '.join(event.tool_names)}" if event.tool_names else ""
-        lines = [f"back to before position {event.covers.start}{tools}"]
+        lines = [f"back to before position {event.covers.start}", *_effects(event)]
     elif event.type == "reset":
         lines = ["the conversation starts anew"]
     elif event.verdict and event.verdict.text:
@@ -46,6 +45,18 @@ def describe(event: ThreadEvent, tool_chars_max: int = TOOL_CHARS_MAX) -> str:
         lines.append(f"[call {call.name} {arguments}]")
     lines += [f"[attached {each.url or each.filename or 'a file'} ({each.media_type})]" for each in event.attachments]
     return "\n".join(filter(None, lines)) or event.signal
+
+
+def _effects(rewind: ThreadEvent) -> list[str]:
+    """Return a line for each kind of thing that a rewind has hidden, and not undone."""
+    lines = [f"not undone, approved: {prompt}" for prompt in rewind.approved_prompts]
+    if rewind.effect_step_names:
+        lines.append(f"not undone, these steps had run: {', '.join(rewind.effect_step_names)}")
+    if rewind.tool_names:
+        lines.append(f"not undone, these tools had run: {', '.join(rewind.tool_names)}")
+    if rewind.has_unlisted_effects:
+        lines.append("the superseded turns may have done things that are not listed here")
+    return lines
 
 
 def event_text(event: ThreadEvent, prefix: str = "") -> str:

@@ -173,7 +173,12 @@ class Owner:
             residents=self.residents,
             retention=self.retention,
         )
-        self.rewinds = Rewinds(table=self.table, transcripts=self.transcripts, cancel=self.control.cancel)
+        self.rewinds = Rewinds(
+            table=self.table,
+            transcripts=self.transcripts,
+            cancel=self.control.cancel,
+            cluster_version=context.cluster_version,
+        )
         self.withdrawals = Withdrawals(table=self.table, transcripts=self.transcripts, cancel=self.control.cancel)
         self.acceptance = Acceptance(
             context,

@@ -18,7 +18,7 @@ from coordinator.common.model.errors import QueueFull, RefusalReason, Refused
 from worker_agent.common.conversation.approvals import tools_that_ran, unapproved_tools
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.tenant import Tenant
-from worker_agent.tasks.owner.threads import rows, summaries
+from worker_agent.tasks.owner.threads import effects, rows, summaries
 from worker_agent.tasks.owner.threads.transcript import Transcripts
 
 EXAMINED_EVENTS_MAX = 1_000
@@ -35,11 +35,17 @@ class Rewinds:
     """Rewinds the threads of one shard. `cancel` cancels a task."""
 
     def __init__(
-        self, *, table: TaskTable, transcripts: Transcripts, cancel: Callable[[Tenant, TaskRow], None]
+        self,
+        *,
+        table: TaskTable,
+        transcripts: Transcripts,
+        cancel: Callable[[Tenant, TaskRow], None],
+        cluster_version: Callable[[], int],
     ) -> None:
         self._table = table
         self._transcripts = transcripts
         self._cancel = cancel
+        self._cluster_version = cluster_version
 
     def request(self, tenant: Tenant, head: ThreadRow, rewind: ThreadRewind, event_id: str) -> None:
         """Validate and apply a rewind that starts no turn, at most once per `event_id`. Raises like `check_rewind`."""
@@ -77,11 +83,29 @@ class Rewinds:
                 superseded.append(each)
         event.tool_names.extend(tools_that_ran(superseded))
         event.unapproved_tool_names.extend(unapproved_tools(superseded))
+        unfinished = [each for each in head.turns if each.position >= start or each.id == taker_id]
+        if self._cluster_version() >= effects.EFFECTS_VERSION_MIN:
+            effects.add_superseded(event, superseded)
+            self._add_unfinished_work(tenant, event, unfinished)
+            if later[-1].position < head.thread.length and _is_cut_short(later):
+                event.has_unlisted_effects = True
         if head.title_position >= start:  # It would go on showing the message that was edited away.
             head.thread.title = ""
             head.title_position = 0
         head.thread.last_summary = last_summary
-        self._store(tenant, head, event, [each for each in head.turns if each.position >= start or each.id == taker_id])
+        self._store(tenant, head, event, unfinished)
+
+    def _add_unfinished_work(self, tenant: Tenant, rewind: ThreadEvent, turns: list[TurnRow]) -> None:
+        """Add to a rewind the steps of the turns that it cancels, which have no `end` to name them yet."""
+        for turn in turns:
+            row = self._table.row(tenant, turn.id)
+            if row is None or turn.superseded_by:
+                continue
+            effects.add_steps(rewind, tenant, row)
+            # A step that has begun is recorded nowhere, and a cancelled attempt's writes are refused.
+            entry = self._table.entries.get(turn.id)
+            if entry and entry.attempt and not turn.approvals:
+                rewind.has_unlisted_effects = True
 
     def reset_for(self, tenant: Tenant, head: ThreadRow, task: Task) -> None:
         """Reset a thread at a task's request. If the task is one of its turns, keep that turn and the later ones."""
@@ -175,6 +199,11 @@ def _visible_from(tenant: Tenant, head: ThreadRow, position: int) -> list[Thread
         if size_bytes >= EXAMINED_BYTES_MAX:
             break
     return events
+
+
+def _is_cut_short(events: Sequence[ThreadEvent]) -> bool:
+    """Return whether a result of `_visible_from` has reached one of its limits."""
+    return len(events) >= EXAMINED_EVENTS_MAX or sum(each.ByteSize() for each in events) >= EXAMINED_BYTES_MAX
 
 
 def _is_index_full(tenant: Tenant, thread: str) -> bool:

@@ -6,10 +6,8 @@ A thread's head lists a turn from the write that accepts its task until the writ
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 
 import msgspec
-from google.protobuf.message import DecodeError
 
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.state_pb2 import Mutation
@@ -21,24 +19,20 @@ from coordinator.apps.threads.regeneration import NAMES_VERSION_MIN
 from coordinator.apps.threads.spans import Coverage
 from coordinator.common.model.errors import Overloaded, QueueFull
 from coordinator.features.blobs.reference import parse_reference
-from coordinator.fleet.tasks.entry_details import EntryDetails
 from coordinator.fleet.tasks.model import chat_error, state_name
 from worker_agent.cluster.state.writes import Accept, Refuse
 from worker_agent.tasks.owner import drafts
 from worker_agent.tasks.owner.drafts import Draft
 from worker_agent.tasks.owner.store import journal
 from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt
-from worker_agent.tasks.owner.store.rows import STEPS
 from worker_agent.tasks.owner.store.tenant import Tenant
-from worker_agent.tasks.owner.threads import rows
+from worker_agent.tasks.owner.threads import effects, rows
 from worker_agent.tasks.owner.threads.refusals import Refusals
 from worker_agent.tasks.owner.threads.summaries import Summaries
 from worker_agent.tasks.owner.threads.transcript import Transcripts
 
 WITHDRAWN_ERROR = ("withdrawn", "a later message has withdrawn its request for approval")
 """The error code and text in the `end` event of a turn whose approval request a later message has withdrawn."""
-_STEP_NAMES_MAX = 100
-_STEP_NAME_CHARS_MAX = 100
 
 
 class Turns:
@@ -137,7 +131,9 @@ class Turns:
             elapsed_ms=max(0, edit.now_ms - task.submitted_unix_ms),
         )
         if turn.open_calls and turn.reported_steps:
-            end.step_names.extend(_finished_steps(tenant, row, after=turn.reported_steps))
+            end.step_names.extend(effects.finished_steps(tenant, row, after=turn.reported_steps))
+        if self._cluster_version() >= effects.EFFECTS_VERSION_MIN:
+            effects.add_steps(end, tenant, row)
         if task.tokens or task.cost_usd or task.unpriced_calls or turn.HasField("resident_usage"):
             end.usage.tokens = task.tokens + turn.resident_usage.tokens
             end.usage.output_tokens = task.output_tokens + turn.resident_usage.output_tokens
@@ -214,20 +210,6 @@ def _last_message(tenant: Tenant, task: Task, *, turn: TurnRow, draft: Draft) ->
         previous = rows.read_event(tenant, task.thread, turn.last_message).text if turn.stored_chars else ""
         message.text = drafts.with_result(message.text, returned, last_message=previous, stored_chars=turn.stored_chars)
     return message
-
-
-def _finished_steps(tenant: Tenant, row: TaskRow, *, after: int) -> list[str]:
-    """Return the names of the steps with an effect, from one page of a task's step log."""
-    names = []
-    for stored in journal.read_log(tenant, row, STEPS, after=after):
-        # An instance can send anything.
-        with suppress(DecodeError, ValueError, RecursionError):
-            entry = JournalEntry.FromString(stored)
-            details = EntryDetails.from_json(entry.details)
-            # Only `ctx.step` records its inputs. An adapter's steps store their results, or carry out no call.
-            if entry.kind == "step" and details.role == "effect" and details.inputs:
-                names.append(entry.name[:_STEP_NAME_CHARS_MAX])
-    return names[:_STEP_NAMES_MAX]
 
 
 def _returned_text(task: Task) -> str:

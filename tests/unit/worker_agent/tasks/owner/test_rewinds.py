@@ -8,17 +8,19 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from coordinator.api.v1.task_pb2 import TaskSignal, TaskUpdate, ThreadCursor
+from coordinator.api.v1.task_pb2 import JournalEntry, TaskSignal, TaskUpdate, ThreadCursor
 from coordinator.api.v1.thread_pb2 import ThreadPage, ThreadRange, ThreadRewind, ThreadSearch, TurnUsage
 from coordinator.apps.threads.spans import span_of_turns
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import InvalidRequest, Refused, TaskFinished
 from coordinator.common.model.keys import JOURNAL_PREFIX, THREAD_PREFIX
 from coordinator.common.model.scope import Scope
+from coordinator.fleet.tasks.entry_details import EntryDetails, Role
 from coordinator.fleet.tasks.waits import new_answer
 from tests.support.drivers.owner import Attempt, Fleet, run
 from worker_agent.tasks.owner.lifecycle import ATTEMPTS_KEPT
 from worker_agent.tasks.owner.machine import Owner
+from worker_agent.tasks.owner.store.rows import PAGE_BYTES
 from worker_agent.tasks.owner.threads.search import BYTES_MAX, search_threads
 from worker_agent.tasks.owner.threads.summaries import RETRY_S_MIN
 
@@ -219,6 +221,67 @@ def test_a_rewind_names_the_tools_that_ran(chat: Chat) -> None:
     rewind = chat.read().events[0]
     assert (rewind.type, list(rewind.tool_names)) == ("rewind", ["book"])
     assert not chat.read().approvals
+
+
+def step(name: str, kind: str = "step", role: Role = "effect") -> bytes:
+    details = EntryDetails(path=name, role=role, inputs={"0": "x"})
+    return JournalEntry(kind=kind, name=name, details=details.to_json()).SerializeToString()
+
+
+def pay(chat: Chat) -> Attempt:
+    """Start a turn that is approved, and runs steps."""
+    turn = chat.start("book")
+    ask(turn)
+    chat.answer(turn, chat.read().approvals[0].id)
+    turn.write(steps=[step("pay"), step("think", role="model"), step("pay"), step("mail", "failure")])
+    return turn
+
+
+def test_a_rewind_names_approvals_and_steps_and_passes_them_on(chat: Chat) -> None:
+    """A failed step counts, a model call does not, and the same approval is listed each time that it was given."""
+    chat.talk("hi")
+    for _ in range(2):
+        pay(chat).finish()
+        message, *_, end = (each for each in chat.read().events if each.turn == chat.read().events[-1].turn)
+        assert end.effect_step_names == ["pay", "mail"]
+        chat.talk("never mind", rewind={"position": message.position})
+    chat.talk("hello", rewind={"position": 1})
+    rewind = chat.read().events[0]
+    assert rewind.approved_prompts == ["Pay?", "Pay?"]
+    assert rewind.effect_step_names == ["pay", "mail"]
+    assert not rewind.has_unlisted_effects
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_a_rewind_names_the_steps_of_an_unfinished_turn(chat: Chat, is_running: bool) -> None:
+    """One that runs may be in the middle of another."""
+    turn = pay(chat)
+    if not is_running:
+        turn.suspend(seconds=60)
+    chat.post("never mind", rewind={"position": 1})
+    rewind = chat.read().events[0]
+    assert rewind.effect_step_names == ["pay", "mail"]
+    assert rewind.has_unlisted_effects == is_running
+
+
+def test_a_step_beyond_the_first_page_is_not_passed_over_in_silence(chat: Chat) -> None:
+    """The end and the rewind say that their lists are incomplete."""
+    turn = chat.start("work")
+    for _ in range(8):
+        turn.write(steps=[JournalEntry(kind="step", value="x" * (PAGE_BYTES // 4)).SerializeToString()])
+    turn.write(steps=[step("pay")])
+    turn.finish()
+    chat.talk("never mind", rewind={"position": 1})
+    assert chat.read().events[0].has_unlisted_effects
+
+
+def test_effects_are_stored_only_from_cluster_version_3(chat: Chat) -> None:
+    """An older owner would not pass them on."""
+    chat.owner.turns._cluster_version = lambda: 2
+    chat.owner.rewinds._cluster_version = lambda: 2
+    pay(chat).finish()
+    chat.talk("never mind", rewind={"position": 1})
+    assert not any(each.effect_step_names or each.approved_prompts for each in chat.read("all").events)
 
 
 def test_a_title_follows_an_edit_unless_it_was_chosen(chat: Chat) -> None:
