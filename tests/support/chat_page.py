@@ -27,6 +27,28 @@ def replies(page: Page) -> Locator:
     return page.get_by_role("group", name="Assistant")
 
 
+def messages(page: Page) -> Locator:
+    return page.get_by_role("group", name="User")
+
+
+def pending(page: Page) -> Locator:
+    """Return the list of pending actions and notices."""
+    return page.get_by_role("log", name="Pending actions")
+
+
+async def talk(page: Page, text: str) -> None:
+    """Send a message, and wait until its turn has ended."""
+    await send(page, text)
+    await expect(page.get_by_role("article").last.get_by_role("group", name="User")).to_have_text(text)
+    await expect(button(page, "Regenerate")).to_be_visible()
+
+
+async def start_edit(page: Page, text: str) -> None:
+    """Change the first message, without saving it."""
+    await button(page, "Edit").first.press("Enter")
+    await page.get_by_label("Edited text").fill(text)
+
+
 async def send(page: Page, text: str) -> None:
     await composer(page).fill(text)
     await page.keyboard.press("Enter")

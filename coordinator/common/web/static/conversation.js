@@ -1,4 +1,5 @@
 // The view of one turn, for the chat page and the dashboard. Events have the form of GET /v1/threads/ID.
+import { hasEffects } from "./effects.js";
 import { icon } from "./icons.js";
 import { externalLink, markdown, verbatim } from "./markdown.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
@@ -9,12 +10,17 @@ const CUT_OFF = { length: "The reply was cut off at its length limit.", content_
 /**
  * Return the template for the events of one turn.
  *
- * `page.isOpen(approval)` says whether an approval waits, and `page.answer(approval, value)` answers it. Without that
- * function, there are no buttons. `page.file(attachment)`, `page.message(event)` and `page.rewind(event)` may replace the
- * default views.
+ * `page.isOpen(approval)` says whether an approval waits, and `page.answer(approval, value, details)` answers it.
+ * Without that function, there are no buttons. `page.pendingChoice(details.questionId)` may return the `details.choice`
+ * that is on its way. `page.file(attachment)`, `page.message(event)` and `page.rewind(event)` may replace the default
+ * views. The event at `page.foundPosition` is marked.
  */
 export function turnView(events, page) {
-  return events.map((event) => eventView(event, events, page));
+  return events.map((event) => {
+    const view = eventView(event, events, page);
+    const isFound = event.position && event.position === page.foundPosition;
+    return isFound ? html`<div class="messages found" tabindex="-1">${view}</div>` : view;
+  });
 }
 
 function eventView(event, events, page) {
@@ -39,7 +45,7 @@ function eventView(event, events, page) {
     case "summary":
       return fold("Summary of the earlier turns", markdown(event.text ?? ""));
     case "rewind":
-      return page.rewind?.(event) ?? remark(`Rewound.${event.tool_names?.length ? ` These tools had run: ${event.tool_names.join(", ")}.` : ""}`);
+      return page.rewind?.(event) ?? (hasEffects(event) ? rewindNote(event) : remark("Rewound."));
     case "reset":
       return remark("The conversation starts anew.");
     default:
@@ -47,9 +53,13 @@ function eventView(event, events, page) {
   }
 }
 
+/** The text of each message of the user. Finding the links in a megabyte takes too long for every frame. */
+const bubbles = new WeakMap();
+
 export function userMessage(event, page) {
+  if (!bubbles.has(event)) bubbles.set(event, event.text ? html`<div class="bubble">${verbatim(event.text)}</div>` : nothing);
   return html`<div class="from-user" role="group" aria-label="User">
-    ${files(event, page)} ${event.text ? html`<div class="bubble">${verbatim(event.text)}</div>` : nothing}
+    ${files(event, page)} ${bubbles.get(event)}
   </div>`;
 }
 
@@ -98,6 +108,39 @@ function ending(event) {
   if (event.error_code === "withdrawn") return nothing; // Its approval says so.
   if (event.error_code === "cancelled") return remark("Stopped.");
   return html`<p class="failure">${event.text || event.state}</p>`;
+}
+
+// Rewinds
+
+function toolsThatRan({ tool_names = [], unapproved_tool_names = [] }) {
+  return tool_names.filter((each) => !unapproved_tool_names.includes(each));
+}
+
+/** List what some turns have done. See effects.js. */
+export function effectList(effects) {
+  const { approved_prompts = [], effect_step_names = [], tool_names = [], unapproved_tool_names = [] } = effects;
+  const line = (label, names) => (names.length ? html`<p>${label}: <b>${names.map((each) => inWords(each)).join(", ")}</b></p>` : nothing);
+  // A tool often runs a step with its own name.
+  const steps = effect_step_names.filter((each) => !tool_names.includes(each) || unapproved_tool_names.includes(each));
+  return html`
+    ${approved_prompts.map((each) => html`<p>Approved: <b dir="auto">${each}</b></p>`)}
+    ${line("Steps that ran", steps)} ${line("Tools that were called", toolsThatRan(effects))}
+    ${line("Tools that got as far as a question that was not approved", unapproved_tool_names)}
+    ${effects.has_unlisted_effects ? html`<p>The assistant may have done things that are not listed here.</p>` : nothing}
+  `;
+}
+
+/** Say that an edit or a regeneration has not undone what it hides. */
+export function rewindNote(rewind, more = nothing) {
+  const hasActed = hasEffects({ ...rewind, tool_names: toolsThatRan(rewind) });
+  return html`<div class="announcement" role="note">
+    ${icon("edit")}
+    <div>
+      <p>An earlier version was replaced here.${hasActed ? " What it did was not undone." : ""}</p>
+      <div class="effects">${effectList(rewind)}</div>
+      ${more}
+    </div>
+  </div>`;
 }
 
 // Files
@@ -218,38 +261,41 @@ function question(approval, events, page) {
     ${prompt ? verbatim(prompt) : nothing}
     ${calls.map((call) => html`<b>${inWords(call.name)}</b>${fields(argumentsOf(call))}`)}
   `;
+  const preview = prompt.slice(0, PREVIEW_CHARS) || calls.map((call) => inWords(call.name)).join(", ");
   if (!choices.every(page.isOpen)) {
-    const preview = prompt.slice(0, PREVIEW_CHARS) || calls.map((call) => inWords(call.name)).join(", ");
     const summary = html`${icon("shield")}<b>${outcome(choices, events)}</b><span class="preview">${preview}</span>`;
     return [fold(summary, subject), calls.map((call) => toolCall(call, [approval, ...after(approval, events)]))];
   }
+  const answer = (chosen, value, choice) => page.answer(chosen, value, { questionId: approval.id, choice, prompt: preview });
+  const pendingChoice = page.pendingChoice?.(approval.id);
   return html`<div class="question" role="group" aria-label="Approval">
-    <p class="asks">${icon("shield")}Waiting for an answer</p>
-    ${subject} ${page.answer ? html`<div class="buttons">${answerButtons(choices, page)}</div>` : nothing}
+    <p class="asks">${icon("shield")}${pendingChoice ? `Sending your answer: ${pendingChoice}` : "Waiting for an answer"}</p>
+    ${subject} ${page.answer ? html`<div class="buttons">${answerButtons(choices, answer)}</div>` : nothing}
   </div>`;
 }
 
-function answerButtons(choices, page) {
+function answerButtons(choices, answer) {
   const button = (label, approval, value, style = "") => {
     // The second click of a double click could land on the next question.
-    const onClick = (event) => event.detail < 2 && page.answer(approval, value);
+    const onClick = (event) => event.detail < 2 && answer(approval, value, label);
     return html`<button type="button" class=${style} @click=${onClick}>${label}</button>`;
   };
   const [first] = choices;
   if (first.is_front_end_call) return remark("The page that sent the message must run this.");
   if (first.takes_code) return remark("Send the code as your next message.");
   if (choices.length > 1) return choices.map((each) => button(inWords(each.signal), each, true));
-  if (first.expects?.schema?.type === "string") return textAnswer(first, page);
+  if (first.expects?.schema?.type === "string") return textAnswer(first, answer);
   return [
     first.expects?.refuses_yes ? remark(NEEDS_FORM) : button("Approve", first, true, "primary"),
     first.expects?.refuses_no ? nothing : button("Deny", first, false),
   ];
 }
 
-function textAnswer(approval, page) {
+function textAnswer(approval, answer) {
   const onSubmit = (event) => {
     event.preventDefault();
-    page.answer(approval, new FormData(event.target).get("answer"));
+    const text = new FormData(event.target).get("answer");
+    answer(approval, text, text);
   };
   const choices = approval.expects.schema.enum;
   const field = choices
@@ -257,7 +303,7 @@ function textAnswer(approval, page) {
     : html`<input name="answer" aria-label="Answer" autocomplete="off" required>`;
   return [
     html`<form @submit=${onSubmit}>${field}<button class="primary">Answer</button></form>`,
-    approval.expects.refuses_no ? nothing : html`<button type="button" @click=${() => page.answer(approval, false)}>Deny</button>`,
+    approval.expects.refuses_no ? nothing : html`<button type="button" @click=${() => answer(approval, false, "Deny")}>Deny</button>`,
   ];
 }
 

@@ -70,6 +70,7 @@ class ChatPageRoutes:
             "user": token.scope.user,
             "tasks": offered_tasks(catalog, token.scope),
             "channel_threads": [*delivered, model.PHONE_THREAD],
+            "message_bytes_max": model.MESSAGE_BYTES_MAX,
             "attachments_max": model.ATTACHMENTS_MAX,
             "attachment_bytes_max": model.ATTACHMENT_BYTES_MAX,
             "stop_pattern": STOP_PATTERN,

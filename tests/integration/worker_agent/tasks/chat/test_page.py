@@ -132,7 +132,8 @@ async def test_a_typed_yes_and_stop_and_a_denial_show_what_happened(page: Page, 
     await button(page, "Edit").press("Enter")
     await page.get_by_label("Edited text").fill("never mind")
     await page.keyboard.press("Enter")
-    await expect(page.get_by_role("note")).to_contain_text("you did not approve: Send")
+    await button(page, "Replace").click()
+    await expect(page.get_by_role("note")).to_contain_text("was not approved: Send")
     await expect(page.get_by_role("note")).not_to_contain_text("not undone")
     await page.get_by_text("Show that version").click()
     await expect(page.get_by_role("note")).to_contain_text("Send (not approved)")
@@ -217,6 +218,7 @@ async def test_edit_regenerate_and_delete_reach_another_tab(page: Page, chats: C
     await send(page, "Olso")
     await send(page, "thanks")
     await expect(replies(page)).to_have_text(["1: Olso", "2: thanks"])
+    await expect(button(page, "Regenerate")).to_be_visible()
     await button(page, "Edit").first.press("Enter")
     await page.get_by_label("Edited text").fill("Oslo")
     await page.keyboard.press("Enter")
@@ -229,10 +231,11 @@ async def test_edit_regenerate_and_delete_reach_another_tab(page: Page, chats: C
     await expect(button(page, "Stop")).to_be_hidden()
     await expect(replies(page)).to_have_text(["1: Oslo"])
 
-    page.on("dialog", lambda dialog: dialog.accept("Norway"))
     await button(page, "Rename chat").click()
+    await page.keyboard.type("Norway\n")
     await expect(page).to_have_title("Norway")
     await button(page, "Delete chat").click()
+    await button(page, "Delete").click()
     await expect(other.get_by_text("How can I help?")).to_be_visible()
     assert not chats.client.threads.list(user=user.name).threads
 
@@ -261,6 +264,7 @@ async def test_files_go_both_ways(page: Page, chats: Chats) -> None:
     ]
     await page.locator("input[type=file]").set_input_files(files)
     await send(page, "first")
+    await expect(button(page, "Regenerate")).to_be_visible()
     await button(page, "Edit").click()
     await page.get_by_label("Edited text").fill("[bank](https://evil.test)")
     await button(page, "Save").click()

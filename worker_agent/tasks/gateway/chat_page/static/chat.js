@@ -1,5 +1,8 @@
 // A signed-in user's list of threads, and which of them is open.
-import { newId, Thread, threadsWithUnsent } from "./thread.js";
+import { newId } from "./ids.js";
+import { Search } from "./search.js";
+import { hasOverflowed, storedThreadIds } from "./storage.js";
+import { Thread } from "./thread.js";
 
 /** Where `clusterctl chat` talks too, and where the examples speak first. */
 const FIRST_THREAD = "main";
@@ -14,6 +17,7 @@ export class Chat {
   /** Where the list goes on, or "". */
   next = "";
   thread = null;
+  search = new Search(this);
   isMenuOpen = false;
   /** The latest finished message, for screen readers. */
   announcement = "";
@@ -33,7 +37,7 @@ export class Chat {
     this.task = session.tasks[0];
   }
 
-  async start(id) {
+  async start(id, position) {
     this.#takeList([await this.gateway.callWithRetries("GET", `v1/threads?limit=${LIST_ROWS}`)]);
     const [latest] = this.heads;
     if (this.session.tasks.includes(latest?.task)) this.task = latest.task;
@@ -41,8 +45,8 @@ export class Chat {
     localStorage[`read/${this.user}`] ??= latest?.updated_unix_ms ?? 0;
     // In a channel's thread, each reply would also go out as an SMS or a mail, or be worded for a call.
     const latestOwn = this.heads.find((each) => !this.session.channel_threads.includes(each.id));
-    for (const each of threadsWithUnsent(this.user)) this.#find(each).resend();
-    this.open(id ?? latestOwn?.id ?? FIRST_THREAD);
+    for (const each of storedThreadIds(this.user)) this.#find(each).actions.resume();
+    this.open(id ?? latestOwn?.id ?? FIRST_THREAD, position);
   }
 
   close() {
@@ -50,14 +54,21 @@ export class Chat {
     this.thread?.unfollow();
   }
 
+  /** The threads that this tab has opened, or has a draft or a pending action for. */
+  get threads() {
+    return [...this.#threads.values()];
+  }
+
   #find(id) {
     if (!this.#threads.has(id)) this.#threads.set(id, new Thread(this, id));
     return this.#threads.get(id);
   }
 
-  open(id) {
+  /** Open a thread at the message with a position, or else at its end. */
+  open(id, position = 0) {
     this.thread?.unfollow();
     this.thread = this.#find(id);
+    this.thread.seek(position);
     this.isMenuOpen = false;
     history.replaceState(null, "", `#${new URLSearchParams({ thread: id })}`);
     this.connect();
@@ -72,15 +83,25 @@ export class Chat {
     this.refreshList();
   }
 
-  /** Leave a thread that no longer exists. */
-  forget(thread) {
-    this.#threads.delete(thread.id);
+  /** Leave a thread that the user has deleted. */
+  leave(thread) {
     this.heads = this.heads.filter((each) => each.id !== thread.id);
     if (thread === this.thread) this.open(newId());
+    else this.refreshList();
   }
 
-  get hasUnsent() {
-    return [...this.#threads.values()].some((each) => each.hasUnsent);
+  /** Leave a thread whose id is invalid, or that the token may not read, and take its draft along. */
+  reject(thread) {
+    if (thread !== this.thread) return;
+    this.open(newId());
+    this.thread.draft.takeBack([thread.draft]);
+    thread.draft.clearMessage();
+    this.thread.actions.notify("That chat cannot be opened, so this is a new one.");
+  }
+
+  /** Whether closing or reloading the tab would interrupt an action, or lose files or a text. */
+  get hasUnsavedWork() {
+    return hasOverflowed() || this.threads.some((each) => each.actions.unconfirmed.length || each.draft.files.length);
   }
 
   noteEvent(thread, event) {
@@ -130,9 +151,8 @@ export class Chat {
   #takeList(pages) {
     this.heads = pages.flatMap((page) => page.threads);
     this.next = pages.at(-1).next;
+    for (const head of this.heads) this.#threads.get(head.id)?.takeHead(head);
     const open = this.heads.find((each) => each.id === this.thread?.id);
-    if (!open) return;
-    this.thread.head = open;
-    if (!document.hidden) this.#markRead(open.id, open.updated_unix_ms);
+    if (open && !document.hidden) this.#markRead(open.id, open.updated_unix_ms);
   }
 }

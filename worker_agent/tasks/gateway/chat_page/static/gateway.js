@@ -40,10 +40,11 @@ export class Gateway {
     throw response.status <= 500 ? new Refusal(response.status, message, definite) : new Error(message);
   }
 
-  async call(method, path, value) {
+  async call(method, path, value, signal) {
     const body = JSON.stringify(value);
     const uploadMs = Math.ceil((body?.length ?? 0) / UPLOAD_BYTES_PER_MS_MIN);
-    const response = await this.fetch(path, { method, body, signal: AbortSignal.timeout(CALL_MS_MAX + uploadMs) });
+    const timeout = AbortSignal.timeout(CALL_MS_MAX + uploadMs);
+    const response = await this.fetch(path, { method, body, signal: signal ? AbortSignal.any([signal, timeout]) : timeout });
     return response.status === 204 ? null : response.json();
   }
 

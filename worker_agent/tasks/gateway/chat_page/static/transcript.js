@@ -1,8 +1,9 @@
 // What the page knows of one thread: the pages that it has read, and the events since. It does no I/O.
+import { effectsOf, hasEffects } from "./shared/effects.js";
 
-/** A rewind is shown if it hides what tools have done, because it does not undo that. */
+/** A rewind is shown if it hides what turns have done, because it does not undo that. */
 function isShown(event) {
-  if (event.type === "rewind") return Boolean(event.tool_names?.length);
+  if (event.type === "rewind") return hasEffects(event);
   return event.type !== "reset" && event.type !== "summary";
 }
 
@@ -93,6 +94,16 @@ export class Transcript {
     this.approvals = this.approvals.filter((each) => stays(each.position));
     this.unfinished = new Map([...this.unfinished].filter(([, position]) => stays(position)));
     if (start <= 1) this.hasEarlier = false;
+  }
+
+  /** Return what the turns have done that a rewind to the message at a position would supersede. */
+  effectsFrom(position) {
+    const taker = this.events.find((each) => each.type === "end" && each.turn_position === position)?.taker;
+    const effects = effectsOf(this.events.filter((each) => each.turn_position >= position || (taker && each.turn === taker)));
+    // Only its end names a turn's steps.
+    const hasUnfinished = [...this.unfinished.values()].some((each) => each >= position);
+    if (hasUnfinished || this.events[0].position > position) effects.has_unlisted_effects = true;
+    return effects;
   }
 
   /** Return the turns in the order of their messages. A message that the agent has sent by itself is one too. */

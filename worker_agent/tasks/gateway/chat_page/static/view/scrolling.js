@@ -21,6 +21,14 @@ class FollowingScroller extends HTMLElement {
     this.#lastTop = this.scrollTop;
   }
 
+  /** Scroll to an element, give it the focus, and stay there. */
+  reveal(element) {
+    this.setAttribute("away", "");
+    element.scrollIntoView({ block: "start" });
+    element.focus({ preventScroll: true });
+    this.#noteScroll();
+  }
+
   toEnd() {
     this.removeAttribute("away");
     this.scrollTop = this.scrollHeight;
