@@ -195,7 +195,7 @@ def build(method: str, route: str, shape: Shape, history: History) -> Request:
     if route.startswith("/v1/blobs") and not is_read:
         name = "other"
     elif route.startswith("/chat/static"):
-        name = "view.js"
+        name = "view/turns.js"
     target = re.sub(r"{(\w+)}", lambda match: values.get(match[1], name), route)
     query = _QUERIES.get((method, route))
     if query:
