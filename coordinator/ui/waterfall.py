@@ -23,6 +23,8 @@ from coordinator.fleet.tasks.model_calls import ModelMessage
 NAME_CHARS_MAX = 100
 TEXT_CHARS_MAX = 1_500
 """The maximum characters displayed of a result, an error or a model's reply, and of a prompt's messages together."""
+ERROR_NOTE_CHARS_MAX = 200
+"""The maximum characters displayed of a step's error before its row is expanded."""
 MESSAGES_MAX = 25
 SHORT_GAP_MS = 50
 """The minimum pause between two attempts, in milliseconds, that gets its own row in the timeline."""
@@ -78,7 +80,9 @@ def entry_row(entry: JournalEntry, chars_max: int = TEXT_CHARS_MAX) -> Row | Non
         elif entry.kind == "failure" and (path := _details(entry).path).endswith("e"):
             row, texts = replace(row, kind="wait", note="cancelled", path=shorten(path.removesuffix("e"))), []
         elif entry.kind == "failure":
-            row, texts = replace(row, state="failed"), [("error", Step.from_entry(0, entry).error)]
+            error = Step.from_entry(0, entry).error
+            row = replace(row, state="failed", note=shorten(error, ERROR_NOTE_CHARS_MAX))
+            texts = [("error", error)]
         elif name == "ctx.result":
             row = replace(row, kind="wait")
         else:

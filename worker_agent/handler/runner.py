@@ -189,6 +189,9 @@ class Runner:
         except NonDeterministic as error:
             error.locate(locate_definition(self._app.handlers[invocation.name].function))
             raise
+        except Exception:
+            replay.writer.report_failures()
+            raise
         finally:
             self._meters.pop(task, None)
             self._contexts.pop(task, None)

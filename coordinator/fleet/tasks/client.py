@@ -173,7 +173,7 @@ class AsyncTaskHandle[Returned = Any]:
                     return
 
     async def steps(self) -> AsyncGenerator[Step]:
-        """Yield the steps recorded so far, in all attempts and pipeline stages."""
+        """Yield the steps that have returned or raised so far, in all attempts and pipeline stages."""
         async with aclosing(self._router.journal(self.id, "steps")) as pages:
             async for stage, entries in pages:
                 for entry in entries:

@@ -324,6 +324,8 @@ class Append(Request[int | None]):
     values: dict[str, str | None] = msgspec.field(default_factory=dict)
     """The state values to store in the same write, as JSON by key. None deletes the key."""
     checkpoint: Checkpoint | None = None
+    is_failure_report: bool = False
+    """Whether the entries are only for people. They are then stored with the attempt's result, if that is a failure."""
 
 
 class StartStep(Request[int]):

@@ -143,6 +143,15 @@ class JournalWriter:
         if self.held_count:
             self._send_output()
 
+    def report_failures(self) -> None:
+        """Tell the worker which calls have failed since the last write, because the handler has raised.
+
+        A flush would store the reads before them too, and a retry would no longer see the current state.
+        """
+        entries = self._journal.failure_report()
+        if entries:
+            self._call([Append(entries, is_lazy=True, is_failure_report=True)])
+
     def _on_tick(self) -> None:
         self._awaits_tick = False
         if self.held_count:

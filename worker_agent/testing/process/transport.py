@@ -115,7 +115,8 @@ class Transport:
                 stored = self._attempt.serve_at_once(request)
                 if stored is None:
                     raise TaskCancelled("the attempt has ended")
-                self._note_entries(request.entries)
+                if not request.is_failure_report:  # No replay sees that.
+                    self._note_entries(request.entries)
                 await stored
                 return None  # Without the executor's leave to start the next step, so that the trace sees each start.
             case requests.Commit():

@@ -222,7 +222,7 @@ def show(session: Session, task_id: str) -> None:
 @click.argument("task_id", metavar="ID")
 @pass_session
 def steps(session: Session, task_id: str) -> None:
-    """List all recorded steps of a task.
+    """List the steps of a task's attempts, each with its result or error.
 
     `-o json` prints one object per line, with the whole result, or the prompt, reply, tokens and cost of a model call.
 

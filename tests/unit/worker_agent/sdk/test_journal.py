@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from worker_agent.common.protocol.requests import EntryKind, JournalEntry
-from worker_agent.runtime.replay.entries.failures import store_failure
+from worker_agent.runtime.replay.entries.failures import mark_final, store_failure
 from worker_agent.runtime.replay.entries.records import CallRecord
 from worker_agent.runtime.replay.journal import Journal
 
@@ -80,3 +80,20 @@ def test_a_repeated_read_keeps_its_value_although_the_first_is_dropped() -> None
 
     journal = load(log + send(written))
     assert {path: record.value for path, record in journal.unmatched.items()} == {"/r.2": '"gold"'}
+
+
+def test_a_failure_report_changes_no_replay() -> None:
+    """Not even a final failure is kept, and neither is the read before it, so a retry sees the current state."""
+    written = Journal()
+    log = send(written, step("/a.1"))
+    assert written.failure_report() == []
+    error = OSError("disk full")
+    mark_final(error)
+    written.add(read("/r.1"))
+    written.add(CallRecord("failure", path="/b.1", name="save", role="effect", value=store_failure(error)))
+
+    report = written.failure_report()
+    assert (report[0].name, json.loads(report[0].value)) == ("save", {"type": "OSError", "message": "disk full"})
+    journal = load(log + report)
+    assert list(journal.unmatched) == ["/a.1"]
+    assert not journal.unsent

@@ -1,12 +1,17 @@
-"""The entries that an attempt adds to its task's journal for people to read: log lines, model calls and inputs.
+"""The entries that an attempt adds to its task's journal for people: log lines, model calls, failures and inputs.
 
 Invariant: these entries never fail a task. What does not fit is dropped.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from msgspec.structs import asdict
+
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.common.runtime.heap import weakly
+from worker_agent.common.protocol import requests
 from worker_agent.tasks.executor.attempt.log_limit import LineLimiter
 from worker_agent.tasks.executor.attempt.state import AttemptState, Services
 from worker_agent.tasks.executor.owners.link import OwnerLink
@@ -36,15 +41,25 @@ class AttemptLog:
             self._terminal.show(self._state.assignment, text)
 
     def add_record(self, entry: JournalEntry) -> None:
-        """Record a model call or the attempt's inputs, unless the journal is half full. The steps need the rest."""
-        bytes_max = self._history_bytes_max // 2
+        """Record a model call or the attempt's inputs, if there is room."""
         reservation = self._state.reservation
-        if reservation:
+        if reservation and reservation.turn_calls and entry.kind == "call":
+            reservation.turn_calls.add(entry)
+        self._add_all_or_none([entry])
+
+    def add_failures(self, report: Sequence[requests.JournalEntry]) -> None:
+        """Record a handler's failure report, if there is room for all of it. A replay would act on a part."""
+        self._add_all_or_none([JournalEntry(**asdict(each)) for each in report])
+
+    def _add_all_or_none(self, entries: Sequence[JournalEntry]) -> None:
+        """Add entries unless the journal is half full. The steps need the rest."""
+        bytes_max = self._history_bytes_max // 2
+        if self._state.reservation:
             bytes_max = min(bytes_max, RESIDENT_LOG_BYTES_MAX // 2)  # The rest is for its log.
-            if reservation.turn_calls and entry.kind == "call":
-                reservation.turn_calls.add(entry)
-        if not self._state.has_ended and self._link.log_bytes + entry.ByteSize() <= bytes_max:
-            self._link.note(entry)
+        size_bytes = sum(each.ByteSize() for each in entries)
+        if not self._state.has_ended and self._link.log_bytes + size_bytes <= bytes_max:
+            for entry in entries:
+                self._link.note(entry)
 
     def show_end(self, how: str, reason: str) -> None:
         """Show in the terminal why the attempt has ended. `how` is a word such as "failed"."""

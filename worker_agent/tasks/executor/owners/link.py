@@ -202,13 +202,13 @@ class OwnerLink:
         return future
 
     def note(self, entry: task_pb2.JournalEntry) -> None:
-        """Add a log line, or a record of a model call or of inputs, without waiting for it."""
+        """Add an entry for people (attempt/log.py), without waiting for it."""
         entry.attempt = self.assignment.attempt
         buffered = self._buffer()
-        if entry.kind == "call":  # A model call is shown among the steps.
-            buffered.steps.append(entry.SerializeToString())
-        else:
+        if entry.kind in ("line", "inputs"):
             buffered.lines.append(entry.SerializeToString())
+        else:  # Model calls and failures are shown among the steps.
+            buffered.steps.append(entry.SerializeToString())
 
     def drop_signals(self, ids: Iterable[str]) -> None:
         """Tell the owner that the entries so far have consumed some signals."""
