@@ -1,4 +1,4 @@
-"""A daemon's audit log: administrative changes, refusals, signals and changes of secrets, as JSON lines.
+"""A daemon's audit log: administrative changes, refusals, and actions on users' tasks and data, as JSON lines.
 
 Each kind has its own files, so that what users can cause does not push administrative changes out of the log. Anyone
 can cause a refusal, so refusals are also rate-limited. Signals are recorded because they show who approved what. A
@@ -24,11 +24,14 @@ from google.protobuf.message import Message
 from coordinator.api.v1.access_pb2 import AuditRecord
 from coordinator.common.runtime.files import PRIVATE_FILE_MODE, make_private_directory
 
-KINDS = ("changes", "refusals", "signals", "secrets")
+KINDS = ("changes", "refusals", "signals", "secrets", "tasks")
 SIGNAL_ACTION = "TaskService/SignalTask"
 SET_SECRET_ACTION = "TaskService/SetSecret"
 DELETE_SECRET_ACTION = "TaskService/DeleteSecret"
 DELETE_CONNECTION_ACTION = "TaskService/DeleteConnection"
+SUBMIT_ACTION = "TaskService/SubmitTasks"
+CANCEL_ACTION = "TaskService/CancelTask"
+DELETE_THREAD_ACTION = "TaskService/DeleteThread"
 FILE_BYTES_MAX = 8 << 20
 FILES_KEPT = 4
 TEXT_LENGTH_MAX = 500
@@ -40,6 +43,9 @@ _KIND_OF_ACTION = {
     SET_SECRET_ACTION: "secrets",
     DELETE_SECRET_ACTION: "secrets",
     DELETE_CONNECTION_ACTION: "secrets",
+    SUBMIT_ACTION: "tasks",
+    CANCEL_ACTION: "tasks",
+    DELETE_THREAD_ACTION: "tasks",
 }
 _NAME_FIELDS = frozenset({"app", "id", "ids", "name", "names", "pool", "role", "tier", "user", "scope", "resource"})
 

@@ -107,7 +107,6 @@ _AUDITED = (
     "ReadOutput",
     "CheckModels",
 )
-_AUDITED_FOR_TOKENS = frozenset({"/coordinator.v1.TaskService/CancelTask", "/coordinator.v1.TaskService/DeleteThread"})
 
 
 @cache
@@ -130,11 +129,6 @@ def is_audited(method: str) -> bool:
     if is_read_method(method) or name == "ImportUsers":  # A restore is recorded once, by FinishRestore.
         return False
     return allowed_roles().get(method, READERS) <= OPERATORS
-
-
-def is_audited_for_token(role: Role | None, method: str) -> bool:
-    """Return whether a call that is ordinary work for an application is audited if the dashboard makes it."""
-    return method in _AUDITED_FOR_TOKENS and role is Role.OPERATOR
 
 
 def check_served(server: Identity, method: str) -> None:

@@ -23,7 +23,7 @@ from coordinator.common.model.errors import Forbidden, OutcomeUnknown, Unauthent
 from coordinator.common.runtime.grpc.handlers import Context, Continuation, RpcFunction, method_name, wrap_handler
 from coordinator.common.runtime.shielding import shield
 from coordinator.common.tls import attribution, audit
-from coordinator.common.tls.authorization import check, check_served, is_audited, is_audited_for_token
+from coordinator.common.tls.authorization import check, check_served, is_audited
 from coordinator.common.tls.certificates import Identity, Role
 from coordinator.common.tls.credentials import Credentials
 from coordinator.common.tls.policy import Peer, parse_peer
@@ -184,18 +184,18 @@ def _audited(method: str, peer: Peer | None, request: object, context: Context) 
         outcome = type(error).__name__  # The message may quote a secret from the request.
         raise
     finally:
-        role = peer.identity.role if peer and peer.identity else None
-        if reason or is_audited(method) or (is_audited_for_token(role, method) and _token_name(context)):
+        if reason or is_audited(method):
             details = reason or " ".join(audit.summarize(request))
-            if token_name := _token_name(context):
-                details = f"for_token={token_name[:64]!r} {details}"
-            audit.record(
-                peer.name if peer else "anonymous", method.rpartition(".")[2], outcome, details, context.peer()
-            )
+            caller = peer.name if peer else "anonymous"
+            audit_call(context, caller=caller, action=method.rpartition(".")[2], details=details, outcome=outcome)
 
 
-def _token_name(context: Context) -> str | bytes:
-    return dict(context.invocation_metadata() or ()).get(attribution.TOKEN_METADATA, "")
+def audit_call(context: Context, *, caller: str, action: str, details: str, outcome: str = "ok") -> None:
+    """Add a call to the audit log, with its address and the token that it is attributed to."""
+    token_name = dict(context.invocation_metadata() or ()).get(attribution.TOKEN_METADATA, "")
+    if token_name:
+        details = f"for_token={token_name[:64]!r} {details}"
+    audit.record(caller, action, outcome, details, context.peer())
 
 
 def peer_of(context: Context) -> Peer | None:

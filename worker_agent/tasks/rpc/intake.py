@@ -24,7 +24,8 @@ from coordinator.common.model.errors import (
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key, key_hash
 from coordinator.common.rpc.errors import error_of_detail
 from coordinator.common.runtime.grpc.errors import encode_error
-from coordinator.common.tls.certificates import Identity
+from coordinator.common.tls import audit
+from coordinator.common.tls.certificates import Identity, Role
 from coordinator.fleet.quotas.client import AsyncQuotasClient
 from coordinator.fleet.quotas.policy import QuotaRules
 from coordinator.fleet.tasks import model
@@ -133,6 +134,10 @@ class Intake:
             for task, caller in zip(tasks, callers, strict=True)
         ]
         await self._process(items, owner=owner, catalog=catalog, may_defer=request.may_defer, refuse_at_s=refuse_at_s)
+        # Only gateways and the dashboard submit with a token. Without TLS, a gateway is known by naming its instance.
+        may_be_dashboard = peer.role is Role.OPERATOR if peer else not request.instance_id
+        if may_be_dashboard:
+            _audit_submissions(items, callers)
         return [item.outcome for item in items]  # type: ignore[misc]  # Each has one by now.
 
     def _authorize(
@@ -329,6 +334,14 @@ class Intake:
 
     async def statuses(self, task_ids: Iterable[str]) -> dict[str, TaskStatus]:
         return await self._router.statuses(task_ids)
+
+
+def _audit_submissions(items: list[_Item], callers: list[Caller | CoordinatorError]) -> None:
+    """Add the accepted tasks that came with a token to the audit log."""
+    for item, caller in zip(items, callers, strict=True):
+        if isinstance(caller, Caller) and caller.kind == "token" and item.outcome and item.outcome.id:
+            details = f"id={item.outcome.id} name={item.task.name} user={item.task.user}"
+            audit.record(caller.name, audit.SUBMIT_ACTION, "ok", details)
 
 
 def _mark_key(task: TaskSubmission) -> None:

@@ -32,7 +32,7 @@ from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.runtime.shielding import shield
 from coordinator.common.tls import audit
 from coordinator.common.tls.authorization import STATE_CONTENTS
-from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
+from coordinator.common.tls.interceptor import audit_call, caller_of, constraints_of_caller
 from coordinator.fleet.tasks import model
 from coordinator.fleet.tasks.questions import STAFF_QUESTIONS_VERSION
 from coordinator.fleet.tasks.redaction import for_reader
@@ -204,15 +204,19 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
 
     async def CancelTask(self, request: task_pb2.CancelTaskRequest, context: Context) -> task_pb2.CancelTaskResponse:
         caller = await self._caller(request, context, "CancelTask")
-        if not request.is_routed:
-            return task_pb2.CancelTaskResponse(task=await self._router.cancel(request.id))
 
         def cancel(owner: Owner, tenant: Tenant, row: TaskRow) -> task_pb2.TaskInfo:
             caller.check_thread(row.task.thread)
             owner.cancel(tenant, row)
             return views.publish(owner.queries.describe(tenant, owner.table.current(tenant, row), request.id))
 
-        task = await self._with_task(caller, request.id, cancel, is_change=True)
+        if request.is_routed:
+            task = await self._with_task(caller, request.id, cancel, is_change=True)
+        else:
+            task = await self._router.cancel(request.id)
+        # A worker that passes the call on records it too, because the owner sees only that worker as the caller.
+        details = f"id={request.id} name={task.name} user={task.user}"
+        audit_call(context, caller=caller.name, action=audit.CANCEL_ACTION, details=details)
         return task_pb2.CancelTaskResponse(task=caller.redact(task))
 
     async def SignalTask(self, request: task_pb2.SignalTaskRequest, context: Context) -> task_pb2.SignalTaskResponse:
@@ -399,25 +403,29 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         *,
         is_change: bool = False,
         audit_action: str = "",
+        audit_field: str = "name",
     ) -> T:
         """Authorize a request, call `action` on its user's `Tenant`, and return the result once it is durable.
 
         A request without `is_routed` is forwarded to the user's owner instead. With `audit_action`, write the caller
-        and the request's `user` and `name` to the audit log.
+        and the request's `user` and `audit_field` to the audit log.
         """
         caller = await self._caller(request, context, method)
         check_user(request.user)
         caller.scope.check(request.user)
-        if not request.is_routed:
-            return await self._router.call_at(key_hash(request.user), method, request)  # type: ignore[no-any-return]
-        owner = await self._owners.at(key_hash(request.user))
-        if is_change:
-            self._owners.check_writable(owner)
-        tenant = self._driver.apply(owner.tenant, request.user)
-        caller.check_access(tenant)
-        result = await self._driver.ask(tenant, partial(action, owner, tenant, caller.scope), is_change=is_change)
+        result: T
+        if request.is_routed:
+            owner = await self._owners.at(key_hash(request.user))
+            if is_change:
+                self._owners.check_writable(owner)
+            tenant = self._driver.apply(owner.tenant, request.user)
+            caller.check_access(tenant)
+            result = await self._driver.ask(tenant, partial(action, owner, tenant, caller.scope), is_change=is_change)
+        else:
+            result = await self._router.call_at(key_hash(request.user), method, request)
         if audit_action:
-            audit.record(caller.name, audit_action, "ok", f"name={request.name} user={request.user}")
+            details = f"{audit_field}={getattr(request, audit_field)} user={request.user}"
+            audit_call(context, caller=caller.name, action=audit_action, details=details)
         return result
 
     async def ListThreads(self, request: task_pb2.ListThreadsRequest, context: Context) -> task_pb2.ListThreadsResponse:
@@ -476,7 +484,15 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
                 owner.thread_deletion.start(tenant, request.thread)
             return task_pb2.DeleteThreadResponse()
 
-        return await self._with_tenant(request, context, "DeleteThread", delete, is_change=True)
+        return await self._with_tenant(
+            request,
+            context,
+            "DeleteThread",
+            delete,
+            is_change=True,
+            audit_action=audit.DELETE_THREAD_ACTION,
+            audit_field="thread",
+        )
 
     async def SetSecret(self, request: task_pb2.SetSecretRequest, context: Context) -> task_pb2.SetSecretResponse:
         def put(owner: Owner, tenant: Tenant, scope: Scope) -> task_pb2.SetSecretResponse:

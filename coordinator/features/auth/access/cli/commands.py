@@ -160,8 +160,9 @@ def roles(session: Session, role: str | None) -> None:
 @click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Records to show.")
 @pass_session
 def audit(session: Session, kind: str | None, limit: int) -> None:
-    """Show administrative changes, refused calls, and who sent signals or set secrets.
+    """Show administrative changes, refused calls, and actions on users' tasks and data.
 
+    Those actions are signals, changes of secrets, cancellations, deletions of threads, and the dashboard's submissions.
     Merges the newest records of all masters and workers. Each keeps its own in DATA_DIRECTORY/ID/audit.
 
     \b
