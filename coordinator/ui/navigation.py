@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from coordinator.client import AsyncClusterClient
 from coordinator.ui.cache import SLOW_REFRESH_S
+from coordinator.ui.pages.questions import LIST_QUESTIONS
 from coordinator.ui.routing import View
 
 GROUPS = {
@@ -18,15 +19,16 @@ GROUPS = {
         "/events": "Events",
     },
     "Load": {"/tasks": "Tasks", "/latency": "Latency", "/scaling": "Scaling", "/cron": "Cron"},
-    "Users": {"/users": "Users", "/residents": "Residents"},
+    "Users": {"/users": "Users", "/questions": "Questions", "/residents": "Residents"},
 }
 """The navigation links: by group heading, the title of each page by its URL path."""
 
 
 async def unused_sections(view: View) -> set[str]:
-    """Return the paths of the sections that have nothing to show, or none if that is unknown."""
+    """Return the paths of the sections that are known to have nothing to show to this user."""
     own = replace(view, failures=[])  # A page that does not need the masters still works without them.
-    return await own.read(_find_unused, view.cluster, interval_s=SLOW_REFRESH_S) or set()
+    unused = await own.read(_find_unused, view.cluster, interval_s=SLOW_REFRESH_S) or set()
+    return unused if view.user.may(LIST_QUESTIONS) else unused | {"/questions"}
 
 
 async def _find_unused(cluster: AsyncClusterClient) -> set[str]:

@@ -98,6 +98,13 @@ class Sessions:
         """End the request's session, if it has one."""
         self._users.pop(request.headers.get(SESSION_HEADER, ""), None)
 
+    async def find(self, request: web.Request) -> User | None:
+        """Return the user of the request's session, or None if it has no valid one."""
+        try:
+            return await self.authorize(request, STATUS)
+        except Unauthenticated:
+            return None
+
     async def authorize(self, request: web.Request, method: str) -> User:
         """Return the user if they may call "Service/Method". Raises Unauthenticated or Forbidden."""
         user = self._users.get(request.headers.get(SESSION_HEADER, ""))

@@ -33,6 +33,7 @@ from coordinator.ui.pages import (
     events,
     latency,
     overview,
+    questions,
     releases,
     residents,
     scaling,
@@ -47,7 +48,7 @@ from coordinator.ui.rendering import create_environment, output_event
 from coordinator.ui.routing import Action, Done, PageRoute, View
 from coordinator.ui.security import HEADERS, LOOPBACK_HOSTS, SESSION_HEADER, STATUS, Sessions, check_source
 
-SECTIONS = [overview, workers, worker, releases, tasks, task, residents, users, threads]
+SECTIONS = [overview, workers, worker, releases, tasks, task, residents, users, threads, questions]
 SECTIONS += [latency, cron, scaling, alerts, events]
 PAGES: list[PageRoute] = [page for section in SECTIONS for page in section.PAGES]
 ACTIONS: list[Action] = [action for section in SECTIONS for action in getattr(section, "ACTIONS", ())]
@@ -158,9 +159,11 @@ class _Dashboard:
     async def _act(self, action: Action, request: web.Request) -> web.Response:
         view = await self._view(request, action.method)
         view.cluster = client_for(view.user, self._cluster)
-        with attribution.acting_for(view.user.token.name):
-            done = await action.run(view)
-        self._cache.expire()
+        try:
+            with attribution.acting_for(view.user.token.name):
+                done = await action.run(view)
+        finally:  # A refusal often means that the page is outdated.
+            self._cache.expire()
         return web.json_response(done._asdict())
 
     async def _stream_output(self, request: web.Request) -> web.StreamResponse:
@@ -187,7 +190,15 @@ class _Dashboard:
     async def _sign_in(self, request: web.Request) -> web.Response:
         form = await _parameters(request)
         location = form["next"] if _LOCAL_PATH.fullmatch(form.get("next", "")) else "/"
-        session_id = await self._sessions.sign_in(request, form.get("token", ""))
+        try:
+            session_id = await self._sessions.sign_in(request, form.get("token", ""))
+        except Unauthenticated:
+            # People open the printed link again, to get back to the dashboard that it has signed them in to.
+            user = await self._sessions.find(request) if form.get("is_link") else None
+            if user is None:
+                raise
+            message = f"You are already signed in as {user.token.name} ({user.token.role})."
+            return web.json_response(Done(message, location)._asdict())
         return web.json_response(Done("", location)._asdict() | {"session": session_id})
 
     async def _sign_out(self, request: web.Request) -> web.Response:

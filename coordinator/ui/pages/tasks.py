@@ -78,13 +78,17 @@ async def _submit(view: View) -> Done:
 
 async def _cancel(view: View) -> Done:
     task = await view.cluster.tasks.handle(view.text("id")).cancel()
-    return Done(f"Task {task.state}." if task.finished_unix_ms else "Asked the task to stop.")
+    if not task.finished_unix_ms:
+        return Done("Asked the task to stop.")
+    if task.state == "cancelled":
+        return Done("Task cancelled.")
+    return Done(f"Nothing was cancelled: the task had already {task.state}.")
 
 
 async def _signal(view: View) -> Done:
     handle = view.cluster.tasks.handle(view.text("id"))
     name = view.text("name")
-    value = parse_value(view.text("value"))
+    value = view.text("text") or parse_value(view.text("value"))
     question_id = view.text("question")
     if question_id:
         # The owner refuses it if that question has closed, so an outdated page cannot answer the next one.

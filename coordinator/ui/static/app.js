@@ -1,4 +1,5 @@
 // Live updates, actions, charts and task output. The server renders all markup, except for messages.
+import { showOwnAnswer, updateQuestions } from "./questions.js";
 import { readEvents } from "./shared/events.js";
 import { patch } from "./shared/patch.js";
 
@@ -46,6 +47,8 @@ async function refresh() {
   for (const each of fresh?.querySelectorAll("details[id]") ?? []) {
     each.open = document.getElementById(each.id)?.open ?? each.open;
   }
+  // A question that has closed while an action is under way may have got this page's own answer.
+  if (fresh) updateQuestions(fresh, { mayClose: !unanswered });
   if (fresh) patch(main, fresh);
   else main.classList.add("stale");
   updateWidgets();
@@ -175,45 +178,69 @@ function followOutput() {
 
 // Actions
 
-const submitting = new WeakSet();
+const submitting = new Set(); // The URL and the fields of each action that is under way.
+let unanswered = 0;
+let outcomes = []; // Those of actions that overlap in time, so that none hides another.
 let toastTimer;
 
-/** Show a message. An error stays until it is dismissed. */
-function toast(text, isError = false) {
+/** Show a message. Only a good one goes away by itself. */
+function toast(text, tone = "good") {
   clearTimeout(toastTimer);
-  Object.assign($("#toast"), { textContent: isError ? `Error: ${text}` : text, className: isError ? "bad" : "good" });
-  if (text && !isError) toastTimer = setTimeout(() => toast(""), TOAST_MS);
+  Object.assign($("#toast"), { textContent: text, className: tone });
+  if (text && tone === "good") toastTimer = setTimeout(() => toast(""), TOAST_MS);
 }
 
-async function submit(form) {
-  const response = await send(form.action, { method: "POST", body: new URLSearchParams(new FormData(form)) });
-  if (!response.ok) return toast(await response.text(), true);
-  const done = await response.json();
+function showOutcomes() {
+  const texts = outcomes.map(({ error, message }) => (error ? `Error: ${error}` : message));
+  if (unanswered) texts.push("Sending…");
+  const hasError = outcomes.some(({ error }) => error);
+  toast(texts.join(" · "), hasError ? "bad" : unanswered ? "busy" : "good");
+}
+
+/** Return the server's `Done`, or an `error`. */
+async function post(url, fields) {
+  try {
+    const response = await send(url, { method: "POST", body: fields });
+    return response.ok ? await response.json() : { error: (await response.text()) || `status ${response.status}` };
+  } catch {
+    return { error: "the dashboard server did not respond; check the result before you try again" };
+  }
+}
+
+async function submit(form, fields) {
+  if (!unanswered) outcomes = [];
+  unanswered += 1;
+  showOutcomes();
+  const done = await post(form.action, fields);
+  unanswered -= 1;
+  outcomes.push(done);
+  showOutcomes();
   if (done.session) localStorage.session = done.session;
   if (done.location) {
     sessionStorage.toast = done.message;
     return location.assign(done.location);
   }
-  toast(done.message);
-  await refresh();
+  if (!done.error) showOwnAnswer(form);
+  if (main) await refresh();
 }
 
 function signInFromLink() {
-  if (!$("#login") || !location.hash.startsWith("#fleet_")) return;
-  $("#login").token.value = location.hash.slice(1);
+  const form = $("#login");
+  if (!form || !location.hash.startsWith("#fleet_")) return;
+  const fields = new URLSearchParams({ token: location.hash.slice(1), next: form.next.value, is_link: 1 });
   history.replaceState(null, "", location.pathname + location.search);
-  $("#login").requestSubmit();
+  submit(form, fields);
 }
 
 addEventListener("submit", (event) => {
   const form = event.target;
   if (form.method !== "post") return;
   event.preventDefault();
-  if (submitting.has(form)) return;
-  submitting.add(form);
-  submit(form)
-    .catch(() => toast("the dashboard server did not respond; check the result before you try again", true))
-    .finally(() => submitting.delete(form));
+  const fields = new URLSearchParams(new FormData(form));
+  const request = `${form.action} ${fields}`;
+  if (submitting.has(request)) return; // A double click. Another value from the same form is an action of its own.
+  submitting.add(request);
+  submit(form, fields).finally(() => submitting.delete(request));
 });
 addEventListener("click", (event) => {
   if (event.target.matches("#toast")) toast("");

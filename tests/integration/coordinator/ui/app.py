@@ -26,6 +26,28 @@ async def fail_once(ctx: Context, text: str) -> str:
     return text
 
 
+def decline(card: str) -> None:
+    raise ValueError(f"card {card} is declined")
+
+
+@app.task(attempts_max=2)
+async def order(ctx: Context) -> None:
+    await ctx.step("reserve", str, "5R")
+    await ctx.step("charge", decline, f"<{ctx.attempt}>")
+
+
+@app.task
+async def ask(ctx: Context, prompt: str, senders: list[str] | None = None, takes: str = "bool") -> object:
+    answer_type = {"bool": bool, "str": str, "list": list[int]}[takes]
+    return await ctx.wait_for("ok", prompt=prompt, senders=senders, type=answer_type)
+
+
+@app.task
+async def choose(ctx: Context) -> object:
+    answer = await ctx.select("ship", "hold", prompt="Order 7 is over the limit.")
+    return answer and answer.name
+
+
 @app.task()
 async def shout(text: str) -> str:
     return text.upper()

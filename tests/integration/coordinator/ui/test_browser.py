@@ -31,7 +31,7 @@ from tests.support.waiting import WAIT_S, wait_until
 pytestmark = [pytest.mark.full, pytest.mark.asyncio(loop_scope="module")]
 APP = "tests.integration.coordinator.ui.app:app"
 MARKUP = "\"'><img src=x onerror=alert(1)>"
-SECTIONS = ("Workers", "Alerts", "Events", "Tasks", "Latency", "Scaling", "Cron", "Users", "Overview")
+SECTIONS = ("Workers", "Alerts", "Events", "Tasks", "Latency", "Scaling", "Cron", "Users", "Questions", "Overview")
 
 
 def configure(config: ClusterConfig) -> ClusterConfig:

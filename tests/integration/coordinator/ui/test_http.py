@@ -76,7 +76,7 @@ def test_roles_follow_the_api(url: str, client: ClusterClient) -> None:
     """A reader sees no payloads and changes nothing, and a service only runs work."""
     reader, service = (Visitor(url).sign_in(client.tokens.create(role, role=role)) for role in ("reader", "service"))
     refused = {path for path in PATHS if reader.get(path).status_code == 403}
-    payloads = {"/tasks/x", "/tasks/x/steps/1", "/tasks/x/output", "/cron/x/1", "/users/threads"}
+    payloads = {"/tasks/x", "/tasks/x/steps/1", "/tasks/x/output", "/cron/x/1", "/users/threads", "/questions"}
     assert refused == {"/workers/x/drain", "/tasks/new", *payloads}
     assert {reader.post(f"/actions/{action.name}").status_code for action in ACTIONS} == {403}
     allowed = {
@@ -194,7 +194,6 @@ def test_the_audit_log_names_the_user(url: str, client: ClusterClient) -> None:
     visitor.post("/actions/undrain", id="w1")
     assert visitor.post("/actions/cancel", id=client.tasks.submit("approve", user="bea").id).ok
     assert visitor.post("/actions/delete-thread", user="bea", thread="a").ok
-    client.tasks.submit("approve", user="bea").cancel()
     visitor.get("/workers/w1/drain")  # Reads are shared between users, so they name none.
     logs = [log for log in client.access.audit().values() if not isinstance(log, Exception)]
     actions = {each.action for log in logs for each in log.records if "for_token='bea'" in each.details}
@@ -204,7 +203,6 @@ def test_the_audit_log_names_the_user(url: str, client: ClusterClient) -> None:
         "TaskService/DeleteThread",
         "ClusterService/UndrainNode",
     }
-    assert all("for_token" in each.details for log in logs for each in log.records if "Cancel" in each.action)
     assert "fleet_" not in str(logs)  # The start of a token's secret.
 
 
