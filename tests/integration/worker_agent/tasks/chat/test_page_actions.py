@@ -155,16 +155,14 @@ async def test_a_refused_title_can_be_corrected(page: Page, chats: Chats) -> Non
     await expect(composer(page)).to_be_focused()
 
 
-async def test_a_text_that_is_too_long_stays_in_the_composer(page: Page, chats: Chats) -> None:
-    """It is never sent, and the page lays it out only once."""
+async def test_a_text_that_is_too_long_is_not_pasted(page: Page, chats: Chats) -> None:
+    """It would make every key slow. The page says so, and the draft stays."""
+    await page.context.grant_permissions(["clipboard-read", "clipboard-write"])
     await sign_in(page, chats.user(["echo"]))
-    posts = await hold_posts(page)
-    text = "some words " * 100_000
-    await send(page, text)
-    await expect(page.get_by_role("alert")).to_contain_text("up to 1 MB of text")
-    assert await composer(page).input_value() == text
-    assert await page.evaluate("document.querySelector('.growing').dataset.text.length") < 10_000
-    assert posts.empty()
-    await page.unroute("**/messages")
-    await talk(page, "short")
+    await composer(page).fill("see")
+    await page.evaluate("navigator.clipboard.writeText('some words '.repeat(100_000))")
+    await page.keyboard.press("Control+V")
+    await expect(page.get_by_role("alert")).to_contain_text("Not pasted: a message can have up to 1 MB of text.")
+    await page.keyboard.type(" this\n")
+    await expect(replies(page)).to_have_text(["SEE THIS"])
     await expect(page.get_by_role("alert")).to_be_hidden()

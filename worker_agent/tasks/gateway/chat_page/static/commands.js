@@ -15,16 +15,21 @@ export function attach(thread, added) {
   thread.onChange();
 }
 
-/** Return whether a text fits into a message, or else say that it does not. Sending it would only bring it back. */
-export function checkLength(thread, text) {
+/** Return whether a text fits into a message, or else say that it does not. */
+export function checkLength(thread, text, failure = "Not sent") {
   const { message_bytes_max } = thread.session;
   const isTooLong = new Blob([text]).size > message_bytes_max;
   if (isTooLong) {
-    const problem = `Not sent: a message can have up to ${message_bytes_max >> 20} MB of text. Attach it as a file instead.`;
+    const problem = `${failure}: a message can have up to ${message_bytes_max >> 20} MB of text. Attach it as a file instead.`;
     thread.actions.notify(problem, { isFailure: true });
     thread.onChange();
   }
   return !isTooLong;
+}
+
+/** Keep out a text that could never be sent. With a megabyte in a text area, each key can take the browser seconds. */
+export function checkInsertion(thread, event) {
+  if (event.data && !checkLength(thread, event.data, "Not pasted")) event.preventDefault();
 }
 
 export function send(thread) {

@@ -1,5 +1,5 @@
 // The bottom of the page, where the user writes.
-import { attach, send, stop } from "../commands.js";
+import { attach, checkInsertion, send, stop } from "../commands.js";
 import { icon, iconButton } from "../shared/icons.js";
 import { html, nothing } from "../shared/vendor/lit-html/lit-html.js";
 import { submitOnEnter } from "./fields.js";
@@ -56,7 +56,7 @@ export function composer(chat, thread) {
       ${iconButton("attach", "Attach files", () => $("#chooser").click())}
       <div class="growing">
         <textarea id="message" rows="1" dir="auto" aria-label="Message" placeholder="Write a message"
-          @input=${onInput} @keydown=${submitOnEnter} @paste=${onPaste}></textarea>
+          @beforeinput=${(event) => checkInsertion(thread, event)} @input=${onInput} @keydown=${submitOnEnter} @paste=${onPaste}></textarea>
       </div>
       ${thread.transcript.unfinished.size ? stopButton : nothing}
       <button class="round primary" aria-label="Send" title="Send" ?disabled=${!draft.hasMessage}>${icon("send")}</button>

@@ -1,7 +1,7 @@
 // The conversation of the open thread.
 import "../files.js";
 import "./scrolling.js";
-import { answer, answerId, checkLength, newEdit, newRegeneration } from "../commands.js";
+import { answer, answerId, checkInsertion, checkLength, newEdit, newRegeneration } from "../commands.js";
 import { effectList, fileName, rewindNote, turnView, userMessage } from "../shared/conversation.js";
 import { hasEffects } from "../shared/effects.js";
 import { icon, iconButton } from "../shared/icons.js";
@@ -177,7 +177,7 @@ function editor(thread, message) {
   return html`<form class="editor" @submit=${save}>
     <div class="growing">
       <textarea id="edited" rows="1" dir="auto" aria-label="Edited text" ?readonly=${isSaving}
-        @input=${onInput} @keydown=${submitOnEnter}></textarea>
+        @beforeinput=${(event) => checkInsertion(thread, event)} @input=${onInput} @keydown=${submitOnEnter}></textarea>
     </div>
     <div class="buttons">
       <p class="remark">This replaces everything below, but undoes nothing.</p>
