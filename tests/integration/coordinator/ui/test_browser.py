@@ -163,7 +163,7 @@ async def test_dead_letter_timeline_redrive_and_quota(page: Page, client: Cluste
 async def test_cron_page_pauses_and_triggers_jobs(page: Page, client: ClusterClient) -> None:
     """A skipped run has its reason, and a job can be paused and triggered."""
     skipped = wait_until(lambda: client.cron.history(missed=True).launches, "a run is skipped")[0]
-    await page.goto("/cron?missed=1")
+    await page.goto("/cron?result=missed")
     await expect(card(page, "Runs")).to_contain_text(skipped.reason)
     await click(row(page, "Jobs", "slow"), "Pause")
     await expect(row(page, "Jobs", "slow")).to_contain_text("paused")
