@@ -415,7 +415,7 @@ class ListAuditRecordsRequest(_message.Message):
     limit: _builtins.int
     """At most 10,000; 0 means 100."""
     kind: _builtins.str
-    """"changes", "refusals", "signals", "secrets" or "tasks"; empty for all."""
+    """"changes", "refusals", "signals", "secrets", "tasks" or "threads"; empty for all."""
     def __init__(
         self,
         *,

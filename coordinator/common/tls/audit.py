@@ -24,7 +24,7 @@ from google.protobuf.message import Message
 from coordinator.api.v1.access_pb2 import AuditRecord
 from coordinator.common.runtime.files import PRIVATE_FILE_MODE, make_private_directory
 
-KINDS = ("changes", "refusals", "signals", "secrets", "tasks")
+KINDS = ("changes", "refusals", "signals", "secrets", "tasks", "threads")
 SIGNAL_ACTION = "TaskService/SignalTask"
 SET_SECRET_ACTION = "TaskService/SetSecret"
 DELETE_SECRET_ACTION = "TaskService/DeleteSecret"
@@ -45,7 +45,7 @@ _KIND_OF_ACTION = {
     DELETE_CONNECTION_ACTION: "secrets",
     SUBMIT_ACTION: "tasks",
     CANCEL_ACTION: "tasks",
-    DELETE_THREAD_ACTION: "tasks",
+    DELETE_THREAD_ACTION: "threads",
 }
 _NAME_FIELDS = frozenset({"app", "id", "ids", "name", "names", "pool", "role", "tier", "user", "scope", "resource"})
 

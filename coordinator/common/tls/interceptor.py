@@ -19,7 +19,7 @@ import grpc
 from grpc import aio
 
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
-from coordinator.common.model.errors import Forbidden, OutcomeUnknown, Unauthenticated
+from coordinator.common.model.errors import DefiniteError, Forbidden, OutcomeUnknown, Unauthenticated
 from coordinator.common.runtime.grpc.handlers import Context, Continuation, RpcFunction, method_name, wrap_handler
 from coordinator.common.runtime.shielding import shield
 from coordinator.common.tls import attribution, audit
@@ -196,6 +196,18 @@ def audit_call(context: Context, *, caller: str, action: str, details: str, outc
     if token_name:
         details = f"for_token={token_name[:64]!r} {details}"
     audit.record(caller, action, outcome, details, context.peer())
+
+
+@contextmanager
+def auditing_unknown_outcome(context: Context, *, caller: str, action: str, details: str) -> Iterator[None]:
+    """Add a call to the audit log if it fails, and yet may have been applied."""
+    try:
+        yield
+    except DefiniteError:
+        raise
+    except BaseException as error:
+        audit_call(context, caller=caller, action=action, details=details, outcome=type(error).__name__)
+        raise
 
 
 def peer_of(context: Context) -> Peer | None:

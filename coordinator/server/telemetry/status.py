@@ -111,7 +111,7 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, inputs: S
     response.cluster_version = state.cluster_version
     for part in server_parts():
         part.fill_status(response, state)
-    found = _find_problems(state, inputs)
+    found = find_problems(state, inputs)
     response.problems.extend(problem.text for problem in found)
     response.critical_problems = sum(problem.is_critical for problem in found)
     response.problem_details.extend(map(_problem_to_proto, found))
@@ -243,12 +243,8 @@ def _is_being_admitted(node: Node, inputs: StatusInputs) -> bool:
     return node.state is NodeState.JOINING and inputs.now_ms - node.state_since_ms < ADMISSION_MS
 
 
-def problems(state: State, inputs: StatusInputs) -> list[str]:
-    """Return the text of all problems, most severe first."""
-    return [problem.text for problem in _find_problems(state, inputs)]
-
-
-def _find_problems(state: State, inputs: StatusInputs) -> list[Problem]:
+def find_problems(state: State, inputs: StatusInputs) -> list[Problem]:
+    """Return all problems, most severe first."""
     critical, warnings = _problems_by_severity(state, inputs)
     return [*(problem._replace(is_critical=True) for problem in critical), *warnings]
 

@@ -325,7 +325,10 @@ class Append(Request[int | None]):
     """The state values to store in the same write, as JSON by key. None deletes the key."""
     checkpoint: Checkpoint | None = None
     is_failure_report: bool = False
-    """Whether the entries are only for people. They are then stored with the attempt's result, if that is a failure."""
+    """Whether the entries are a `Journal.failure_report`, which is stored whole and only if the attempt fails.
+
+    A replay loads them too, and their last entry drops the others.
+    """
 
 
 class StartStep(Request[int]):

@@ -32,7 +32,7 @@ from coordinator.common.runtime.grpc.handlers import Context
 from coordinator.common.runtime.shielding import shield
 from coordinator.common.tls import audit
 from coordinator.common.tls.authorization import STATE_CONTENTS
-from coordinator.common.tls.interceptor import audit_call, caller_of, constraints_of_caller
+from coordinator.common.tls.interceptor import audit_call, auditing_unknown_outcome, caller_of, constraints_of_caller
 from coordinator.fleet.tasks import model
 from coordinator.fleet.tasks.questions import STAFF_QUESTIONS_VERSION
 from coordinator.fleet.tasks.redaction import for_reader
@@ -210,13 +210,16 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             owner.cancel(tenant, row)
             return views.publish(owner.queries.describe(tenant, owner.table.current(tenant, row), request.id))
 
-        if request.is_routed:
-            task = await self._with_task(caller, request.id, cancel, is_change=True)
-        else:
-            task = await self._router.cancel(request.id)
         # A worker that passes the call on records it too, because the owner sees only that worker as the caller.
-        details = f"id={request.id} name={task.name} user={task.user}"
-        audit_call(context, caller=caller.name, action=audit.CANCEL_ACTION, details=details)
+        details = f"id={request.id}"
+        with auditing_unknown_outcome(context, caller=caller.name, action=audit.CANCEL_ACTION, details=details):
+            if request.is_routed:
+                task = await self._with_task(caller, request.id, cancel, is_change=True)
+            else:
+                task = await self._router.cancel(request.id)
+        if task.cancel_requested or task.state == task_pb2.TASK_STATE_CANCELLED:  # Otherwise it had already ended.
+            details += f" name={task.name} user={task.user}"
+            audit_call(context, caller=caller.name, action=audit.CANCEL_ACTION, details=details)
         return task_pb2.CancelTaskResponse(task=caller.redact(task))
 
     async def SignalTask(self, request: task_pb2.SignalTaskRequest, context: Context) -> task_pb2.SignalTaskResponse:
@@ -413,19 +416,24 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         caller = await self._caller(request, context, method)
         check_user(request.user)
         caller.scope.check(request.user)
-        result: T
-        if request.is_routed:
+
+        async def serve() -> T:
+            if not request.is_routed:
+                forwarded: T = await self._router.call_at(key_hash(request.user), method, request)
+                return forwarded
             owner = await self._owners.at(key_hash(request.user))
             if is_change:
                 self._owners.check_writable(owner)
             tenant = self._driver.apply(owner.tenant, request.user)
             caller.check_access(tenant)
-            result = await self._driver.ask(tenant, partial(action, owner, tenant, caller.scope), is_change=is_change)
-        else:
-            result = await self._router.call_at(key_hash(request.user), method, request)
-        if audit_action:
-            details = f"{audit_field}={getattr(request, audit_field)} user={request.user}"
-            audit_call(context, caller=caller.name, action=audit_action, details=details)
+            return await self._driver.ask(tenant, partial(action, owner, tenant, caller.scope), is_change=is_change)
+
+        if not audit_action:
+            return await serve()
+        details = f"{audit_field}={getattr(request, audit_field)} user={request.user}"
+        with auditing_unknown_outcome(context, caller=caller.name, action=audit_action, details=details):
+            result = await serve()
+        audit_call(context, caller=caller.name, action=audit_action, details=details)
         return result
 
     async def ListThreads(self, request: task_pb2.ListThreadsRequest, context: Context) -> task_pb2.ListThreadsResponse:

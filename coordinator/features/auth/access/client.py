@@ -86,7 +86,7 @@ class AsyncAccessClient(Namespace):
 
         Args:
             limit: The most records per daemon.
-            kind: "changes", "refusals", "signals", "secrets", "tasks", or empty for all.
+            kind: "changes", "refusals", "signals", "secrets", "tasks", "threads", or empty for all.
         """
         request = api.ListAuditRecordsRequest(limit=limit, kind=kind)
         return await self._ask(await self._list_daemons(), DaemonAccessServiceStub, "ListAuditRecords", request)

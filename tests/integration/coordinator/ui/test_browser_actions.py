@@ -88,9 +88,12 @@ async def test_the_audit_log_has_the_actions_on_tasks_and_threads(page, client):
 
 
 async def test_the_audit_log_has_them_from_every_interface(cluster, client):
-    """The client and HTTP leave lines too, in a file of their own. Their submissions are ordinary work."""
+    """The client and HTTP leave lines too, but not for submissions, or for a cancellation that came too late."""
     client.tasks.submit("approve", user="cy").cancel()
     client.threads.delete("a", user="cy")
+    finished = client.tasks.submit("notify", {"count": 1}, user="cy")
+    finished.result(WAIT_S)
+    finished.cancel()
     url = f"http://{gateway_address(cluster, 'w1')}/v1"
     with requests.Session() as session:
         session.headers["Authorization"] = f"Bearer {client.tokens.create('shop', role='service')}"
@@ -102,7 +105,7 @@ async def test_the_audit_log_has_them_from_every_interface(cluster, client):
         for caller in ("operator/admin", "token/shop")
         for method in ("CancelTask", "DeleteThread")
     ]
-    listed = run_clusterctl("--config", cluster.config_path, "events", "audit", "--kind", "tasks").stdout
+    listed = run_clusterctl("--config", cluster.config_path, "events", "audit", "--kind", "threads").stdout
     assert "thread=b user=cy" in listed
 
 

@@ -18,7 +18,7 @@ from coordinator.server.rpc.call_limits import (
     RETRY_AFTER_S,
     AdmissionControl,
 )
-from coordinator.server.telemetry.status import problems
+from coordinator.server.telemetry.status import find_problems
 from tests.unit.coordinator.server.test_status import ALL_WELL, whole_cluster
 
 
@@ -86,6 +86,6 @@ def test_the_status_reports_overloaded_masters_and_workers() -> None:
     """Workers share one message."""
     metrics = dict.fromkeys(("w1", "w2"), session_pb2.NodeMetrics(rejected_per_s=20))
     inputs = replace(ALL_WELL, masters=[cluster_pb2.Master(id="m1", rejected_per_s=7)], metrics=metrics)
-    master, workers = problems(whole_cluster(), inputs)
+    master, workers = (each.text for each in find_problems(whole_cluster(), inputs))
     assert master.startswith("master m1 is overloaded and rejects 7 calls per second")
     assert "w2 are overloaded and reject 40 requests per second" in workers

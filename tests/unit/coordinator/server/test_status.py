@@ -22,11 +22,15 @@ from coordinator.core.placement.plan import Plan, Refusal
 from coordinator.core.placement.planner import Planner
 from coordinator.core.serving import Problem
 from coordinator.features.cron.machine.tables import JOBS
-from coordinator.server.telemetry.status import StatusInputs, fill_status, problems
+from coordinator.server.telemetry.status import StatusInputs, fill_status, find_problems
 
 NOW = WallMs(1_700_000_060_000)
 BEFORE = WallMs(1_700_000_000_000)
 HALF = 1 << 63
+
+
+def problems(state, inputs):
+    return [each.text for each in find_problems(state, inputs)]
 
 
 def node(node_id: str, state: NodeState = NodeState.ACTIVE, **fields: object) -> Node:
