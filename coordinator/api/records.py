@@ -3346,13 +3346,19 @@ class ThreadEvent(Record, proto="thread.ThreadEvent"):
     argument_names: Sequence[str] = field(default_factory=list)
     """On "user": the names of the other arguments that its turn was given. Their values are in the task's record."""
     effect_step_names: Sequence[str] = field(default_factory=list)
-    """On "end": the calls of `ctx.step` that the turn has made, including failed ones, each name once. On
+    """On "end": the calls of `ctx.step` that the turn has begun, whatever their outcome, each name once. On
     "rewind": those of the superseded turns."""
     approved_prompts: Sequence[str] = field(default_factory=list)
     """On "rewind": the beginning of each question that was approved in the superseded turns."""
     has_unlisted_effects: bool = False
-    """On "end" and "rewind": more may have happened than those two fields list, because there was too much of it,
-    or because the rewind has cancelled a running turn."""
+    """On "end" and "rewind": more may have happened than the event lists, because there was too much of it, an
+    attempt was lost, or the rewind has cancelled a running turn."""
+    lists_effects: bool = False
+    """Set on "end" and "rewind" from cluster version 3. Without it, nothing is known about the effects."""
+    has_changed_state: bool = False
+    """On "end" and "rewind": a handler has committed a change to the user's state or schedules."""
+    child_task_names: Sequence[str] = field(default_factory=list)
+    """On "end" and "rewind": the tasks that the turns have submitted, each name once."""
     senders: Sequence[str] = field(default_factory=list)
     """Only between a handler and its task's owner: see TaskQuestion."""
     until_unix_ms: int = 0

@@ -438,12 +438,16 @@ class AttemptWrite(_message.Message):
     LEASE_FIELD_NUMBER: _builtins.int
     RESIDENT_USAGE_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
+    STARTING_STEPS_FIELD_NUMBER: _builtins.int
+    IS_EARLY_COMMIT_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Starts at 1 in each attempt. The owner applies only the next number."""
     is_lazy: _builtins.bool
     """Nothing waits for the ack, so it is stored with the task's next write, or within five seconds."""
     is_progress: _builtins.bool
     """It records a finished step."""
+    is_early_commit: _builtins.bool
+    """`appends` has the handler's own changes, and not an adapter's."""
     @_builtins.property
     def steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Serialized JournalEntry messages for the step log. The owner does not parse them."""
@@ -492,6 +496,10 @@ class AttemptWrite(_message.Message):
     def transaction(self) -> Global___StateTransaction:
         """Set instead of `changes` and `appends`. A conflict then does not end the attempt."""
 
+    @_builtins.property
+    def starting_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Only for a turn: the names of the calls of `ctx.step` that are about to begin."""
+
     def __init__(
         self,
         *,
@@ -510,10 +518,12 @@ class AttemptWrite(_message.Message):
         lease: _resident_pb2.ResidentLease | None = ...,
         resident_usage: _thread_pb2.TurnUsage | None = ...,
         transaction: Global___StateTransaction | None = ...,
+        starting_steps: _abc.Iterable[_builtins.str] | None = ...,
+        is_early_commit: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "lease", b"lease", "resident_usage", b"resident_usage", "result", b"result", "transaction", b"transaction", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "consumed", b"consumed", "is_lazy", b"is_lazy", "is_progress", b"is_progress", "lease", b"lease", "lines", b"lines", "number", b"number", "outputs", b"outputs", "resident_usage", b"resident_usage", "result", b"result", "steps", b"steps", "thread_changes", b"thread_changes", "transaction", b"transaction", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appends", b"appends", "changes", b"changes", "consumed", b"consumed", "is_early_commit", b"is_early_commit", "is_lazy", b"is_lazy", "is_progress", b"is_progress", "lease", b"lease", "lines", b"lines", "number", b"number", "outputs", b"outputs", "resident_usage", b"resident_usage", "result", b"result", "starting_steps", b"starting_steps", "steps", b"steps", "thread_changes", b"thread_changes", "transaction", b"transaction", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -78,6 +78,7 @@ class TaskRow(_message.Message):
     OUTPUT_BYTES_FIELD_NUMBER: _builtins.int
     FILES_DIGEST_FIELD_NUMBER: _builtins.int
     QUESTION_INDEXES_FIELD_NUMBER: _builtins.int
+    EFFECTS_FIELD_NUMBER: _builtins.int
     attempt_id: _builtins.int
     """The random id of the running attempt, which is the fence; 0 for none."""
     last_write: _builtins.int
@@ -160,6 +161,10 @@ class TaskRow(_message.Message):
     def question_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The key prefixes of the indexes of open questions that list the task. From cluster version 3."""
 
+    @_builtins.property
+    def effects(self) -> Global___TurnEffects:
+        """For a turn of a thread. From cluster version 3."""
+
     def __init__(
         self,
         *,
@@ -195,16 +200,55 @@ class TaskRow(_message.Message):
         output_bytes: _builtins.int = ...,
         files_digest: _builtins.bytes = ...,
         question_indexes: _abc.Iterable[_builtins.str] | None = ...,
+        effects: Global___TurnEffects | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "crash_group", b"crash_group", "interruption", b"interruption", "task", b"task", "told_until", b"told_until", "traits", b"traits", "unadmitted", b"unadmitted"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "crash_group", b"crash_group", "effects", b"effects", "interruption", b"interruption", "task", b"task", "told_until", b"told_until", "traits", b"traits", "unadmitted", b"unadmitted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "attempt_id", b"attempt_id", "cancels_children", b"cancels_children", "counted_as", b"counted_as", "counted_bytes", b"counted_bytes", "crash_group", b"crash_group", "files_digest", b"files_digest", "has_committed", b"has_committed", "has_relatives", b"has_relatives", "has_retractions", b"has_retractions", "holder_address", b"holder_address", "index", b"index", "interruption", b"interruption", "item_id", b"item_id", "keeps_key", b"keeps_key", "last_write", b"last_write", "line", b"line", "lines", b"lines", "log_bytes", b"log_bytes", "log_bytes_saved", b"log_bytes_saved", "output_bytes", b"output_bytes", "place", b"place", "question_indexes", b"question_indexes", "request_digest", b"request_digest", "signal_digests", b"signal_digests", "signal_ids", b"signal_ids", "steps", b"steps", "task", b"task", "timer_unix_ms", b"timer_unix_ms", "told_until", b"told_until", "traits", b"traits", "unadmitted", b"unadmitted", "watchers", b"watchers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "attempt_id", b"attempt_id", "cancels_children", b"cancels_children", "counted_as", b"counted_as", "counted_bytes", b"counted_bytes", "crash_group", b"crash_group", "effects", b"effects", "files_digest", b"files_digest", "has_committed", b"has_committed", "has_relatives", b"has_relatives", "has_retractions", b"has_retractions", "holder_address", b"holder_address", "index", b"index", "interruption", b"interruption", "item_id", b"item_id", "keeps_key", b"keeps_key", "last_write", b"last_write", "line", b"line", "lines", b"lines", "log_bytes", b"log_bytes", "log_bytes_saved", b"log_bytes_saved", "output_bytes", b"output_bytes", "place", b"place", "question_indexes", b"question_indexes", "request_digest", b"request_digest", "signal_digests", b"signal_digests", "signal_ids", b"signal_ids", "steps", b"steps", "task", b"task", "timer_unix_ms", b"timer_unix_ms", "told_until", b"told_until", "traits", b"traits", "unadmitted", b"unadmitted", "watchers", b"watchers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__told_until: _TypeAlias = _typing.Literal["told_until"]  # noqa: Y015
     _WhichOneofArgType__told_until: _TypeAlias = _typing.Literal["_told_until", b"_told_until"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__told_until) -> _WhichOneofReturnType__told_until | None: ...
 
 Global___TaskRow: _TypeAlias = TaskRow  # noqa: Y015
+
+@_typing.final
+class TurnEffects(_message.Message):
+    """What a turn has done so far that a rewind would not undo. Its "end" event gets these: see ThreadEvent."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STEP_NAMES_FIELD_NUMBER: _builtins.int
+    CHILD_NAMES_FIELD_NUMBER: _builtins.int
+    HAS_CHANGED_STATE_FIELD_NUMBER: _builtins.int
+    IS_INCOMPLETE_FIELD_NUMBER: _builtins.int
+    has_changed_state: _builtins.bool
+    """Its handler has committed a change to the user's state or schedules."""
+    is_incomplete: _builtins.bool
+    """A list is full, or an attempt has ended without its instance's last write."""
+    @_builtins.property
+    def step_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The calls of `ctx.step` that have begun, each name once."""
+
+    @_builtins.property
+    def child_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The tasks that it has submitted, each name once."""
+
+    def __init__(
+        self,
+        *,
+        step_names: _abc.Iterable[_builtins.str] | None = ...,
+        child_names: _abc.Iterable[_builtins.str] | None = ...,
+        has_changed_state: _builtins.bool = ...,
+        is_incomplete: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["child_names", b"child_names", "has_changed_state", b"has_changed_state", "is_incomplete", b"is_incomplete", "step_names", b"step_names"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TurnEffects: _TypeAlias = TurnEffects  # noqa: Y015
 
 @_typing.final
 class Unadmitted(_message.Message):

@@ -71,6 +71,9 @@ class ThreadEvent(_message.Message):
     EFFECT_STEP_NAMES_FIELD_NUMBER: _builtins.int
     APPROVED_PROMPTS_FIELD_NUMBER: _builtins.int
     HAS_UNLISTED_EFFECTS_FIELD_NUMBER: _builtins.int
+    LISTS_EFFECTS_FIELD_NUMBER: _builtins.int
+    HAS_CHANGED_STATE_FIELD_NUMBER: _builtins.int
+    CHILD_TASK_NAMES_FIELD_NUMBER: _builtins.int
     SENDERS_FIELD_NUMBER: _builtins.int
     UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
     type: _builtins.str
@@ -158,9 +161,13 @@ class ThreadEvent(_message.Message):
     is_question: _builtins.bool
     """A task sets it on "assistant" to say that the user's next message answers its reply. That event is not stored."""
     has_unlisted_effects: _builtins.bool
-    """On "end" and "rewind": more may have happened than those two fields list, because there was too much of it, or
-    because the rewind has cancelled a running turn.
+    """On "end" and "rewind": more may have happened than the event lists, because there was too much of it, an
+    attempt was lost, or the rewind has cancelled a running turn.
     """
+    lists_effects: _builtins.bool
+    """Set on "end" and "rewind" from cluster version 3. Without it, nothing is known about the effects."""
+    has_changed_state: _builtins.bool
+    """On "end" and "rewind": a handler has committed a change to the user's state or schedules."""
     until_unix_ms: _builtins.int
     """Likewise."""
     @_builtins.property
@@ -209,13 +216,17 @@ class ThreadEvent(_message.Message):
 
     @_builtins.property
     def effect_step_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """On "end": the calls of `ctx.step` that the turn has made, including failed ones, each name once.
+        """On "end": the calls of `ctx.step` that the turn has begun, whatever their outcome, each name once.
         On "rewind": those of the superseded turns.
         """
 
     @_builtins.property
     def approved_prompts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """On "rewind": the beginning of each question that was approved in the superseded turns."""
+
+    @_builtins.property
+    def child_task_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """On "end" and "rewind": the tasks that the turns have submitted, each name once."""
 
     @_builtins.property
     def senders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -271,12 +282,15 @@ class ThreadEvent(_message.Message):
         effect_step_names: _abc.Iterable[_builtins.str] | None = ...,
         approved_prompts: _abc.Iterable[_builtins.str] | None = ...,
         has_unlisted_effects: _builtins.bool = ...,
+        lists_effects: _builtins.bool = ...,
+        has_changed_state: _builtins.bool = ...,
+        child_task_names: _abc.Iterable[_builtins.str] | None = ...,
         senders: _abc.Iterable[_builtins.str] | None = ...,
         until_unix_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["covers", b"covers", "expects", b"expects", "usage", b"usage", "verdict", b"verdict"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "approved_prompts", b"approved_prompts", "argument_names", b"argument_names", "attachments", b"attachments", "control", b"control", "covers", b"covers", "effect_step_names", b"effect_step_names", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "expects", b"expects", "finish_reason", b"finish_reason", "has_unlisted_effects", b"has_unlisted_effects", "held_call_ids", b"held_call_ids", "id", b"id", "is_automatic", b"is_automatic", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_markdown", b"is_markdown", "is_notice", b"is_notice", "is_question", b"is_question", "is_refused", b"is_refused", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "senders", b"senders", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unapproved_tool_names", b"unapproved_tool_names", "unix_ms", b"unix_ms", "until_unix_ms", b"until_unix_ms", "usage", b"usage", "value", b"value", "verdict", b"verdict", "waiting_reason", b"waiting_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_id", b"approval_id", "approved_prompts", b"approved_prompts", "argument_names", b"argument_names", "attachments", b"attachments", "child_task_names", b"child_task_names", "control", b"control", "covers", b"covers", "effect_step_names", b"effect_step_names", "elapsed_ms", b"elapsed_ms", "error_code", b"error_code", "expects", b"expects", "finish_reason", b"finish_reason", "has_changed_state", b"has_changed_state", "has_unlisted_effects", b"has_unlisted_effects", "held_call_ids", b"held_call_ids", "id", b"id", "is_automatic", b"is_automatic", "is_error", b"is_error", "is_front_end_call", b"is_front_end_call", "is_markdown", b"is_markdown", "is_notice", b"is_notice", "is_question", b"is_question", "is_refused", b"is_refused", "is_reset", b"is_reset", "is_withdrawn", b"is_withdrawn", "lists_effects", b"lists_effects", "outlasts_messages", b"outlasts_messages", "position", b"position", "previous_summary", b"previous_summary", "reasoning", b"reasoning", "sender", b"sender", "senders", b"senders", "signal", b"signal", "state", b"state", "step_names", b"step_names", "superseded_by", b"superseded_by", "taker", b"taker", "takes_code", b"takes_code", "text", b"text", "tool_call_id", b"tool_call_id", "tool_calls", b"tool_calls", "tool_names", b"tool_names", "turn", b"turn", "turn_position", b"turn_position", "type", b"type", "unapproved_tool_names", b"unapproved_tool_names", "unix_ms", b"unix_ms", "until_unix_ms", b"until_unix_ms", "usage", b"usage", "value", b"value", "verdict", b"verdict", "waiting_reason", b"waiting_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -54,7 +54,11 @@ def _effects(rewind: ThreadEvent) -> list[str]:
         lines.append(f"not undone, these steps had run: {', '.join(rewind.effect_step_names)}")
     if rewind.tool_names:
         lines.append(f"not undone, these tools had run: {', '.join(rewind.tool_names)}")
-    if rewind.has_unlisted_effects:
+    if rewind.child_task_names:
+        lines.append(f"not undone, these tasks were started: {', '.join(rewind.child_task_names)}")
+    if rewind.has_changed_state:
+        lines.append("not undone, the user's state was changed")
+    if rewind.has_unlisted_effects or not rewind.lists_effects:
         lines.append("the superseded turns may have done things that are not listed here")
     return lines
 

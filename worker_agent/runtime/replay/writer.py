@@ -78,6 +78,7 @@ class JournalWriter:
         self._replies: set[tuple[str, bool]] = set()
         """The (step path, `is_text`) pairs streamed since the last `send`. The first value of each is not delayed."""
         self._awaits_tick = False
+        self._announced_steps: set[str] = set()
 
     @cached_property
     def pace(self) -> Pace | None:
@@ -142,6 +143,14 @@ class JournalWriter:
         """Send the output that is held back, because the handler has ended."""
         if self.held_count:
             self._send_output()
+
+    def announce_step(self, name: str) -> bool:
+        """Tell the worker that a step of this name is about to begin. Return False if it has been told before."""
+        if name in self._announced_steps:
+            return False
+        self._announced_steps.add(name)
+        self._call([Append([JournalEntry("event", name=name)], is_lazy=True)])
+        return True
 
     def report_failures(self) -> None:
         """Tell the worker which calls have failed since the last write, because the handler has raised.

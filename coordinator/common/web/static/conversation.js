@@ -1,5 +1,5 @@
 // The view of one turn, for the chat page and the dashboard. Events have the form of GET /v1/threads/ID.
-import { hasEffects } from "./effects.js";
+import { hasEffects, isIncomplete, toolsThatRan } from "./effects.js";
 import { icon } from "./icons.js";
 import { externalLink, markdown, verbatim } from "./markdown.js";
 import { html, nothing } from "./vendor/lit-html/lit-html.js";
@@ -112,10 +112,6 @@ function ending(event) {
 
 // Rewinds
 
-function toolsThatRan({ tool_names = [], unapproved_tool_names = [] }) {
-  return tool_names.filter((each) => !unapproved_tool_names.includes(each));
-}
-
 /** List what some turns have done. See effects.js. */
 export function effectList(effects) {
   const { approved_prompts = [], effect_step_names = [], tool_names = [], unapproved_tool_names = [] } = effects;
@@ -126,7 +122,9 @@ export function effectList(effects) {
     ${approved_prompts.map((each) => html`<p>Approved: <b dir="auto">${each}</b></p>`)}
     ${line("Steps that ran", steps)} ${line("Tools that were called", toolsThatRan(effects))}
     ${line("Tools that got as far as a question that was not approved", unapproved_tool_names)}
-    ${effects.has_unlisted_effects ? html`<p>The assistant may have done things that are not listed here.</p>` : nothing}
+    ${line("Tasks that were started", effects.child_task_names ?? [])}
+    ${effects.has_changed_state ? html`<p>Saved data was changed.</p>` : nothing}
+    ${isIncomplete(effects) ? html`<p>The assistant may have done things that are not listed here.</p>` : nothing}
   `;
 }
 

@@ -75,6 +75,7 @@ class Steps:
         admit: Callable[[str], str],
         is_outage: Callable[[Exception], object],
         inspector: Inspector | None,
+        is_turn: bool,
     ) -> None:
         self.before_start: Callable[[], Awaitable[None]] | None = None
         """Awaited before a step starts that has an effect or calls a model."""
@@ -97,6 +98,7 @@ class Steps:
         self._admit = admit
         self._is_outage = is_outage
         self._inspector = inspector
+        self._is_turn = is_turn
 
     async def step(
         self,
@@ -152,7 +154,9 @@ class Steps:
             scope = CallScope(
                 owner=caller, parent=outer, name=call.name, path=path, step=path, is_covered=not call.is_ordered
             )
-            async with self.working(call.name, call.role, acts=acts):
+            # Only `ctx.step` has inputs. The thread already shows a framework's tool calls.
+            is_announced = self._is_turn and call.role == "effect" and bool(call.inputs)
+            async with self.working(call.name, call.role, acts=acts, is_announced=is_announced):
                 returned = await self._run(call, scope, function, may_change_files=may_change_files)
                 # The handler gets what a replay would decode, and not the object that the function has returned.
                 text, value = result_type.store(returned, f"the result of step {call.name!r}", VALUE_BYTES_MAX)
@@ -253,8 +257,13 @@ class Steps:
         await self._order.catch_up(f"calls step {call.name!r}", identity=identity)
 
     @asynccontextmanager
-    async def working(self, name: str, role: Role, *, is_node: bool = False, acts: bool = True) -> AsyncIterator[None]:
-        """Wait until a step may start, and count it as in flight for the duration of the block."""
+    async def working(
+        self, name: str, role: Role, *, is_node: bool = False, acts: bool = True, is_announced: bool = False
+    ) -> AsyncIterator[None]:
+        """Wait until a step may start, and count it as in flight for the duration of the block.
+
+        With `is_announced`, the worker learns its name first, so that the turn's end names it even if it is cut off.
+        """
         if self._commits.unstarted.dropped and role in ("effect", "model"):
             await self._commits.refuse_dropped_call()
         if self.before_start and role in ("effect", "model"):
@@ -273,8 +282,10 @@ class Steps:
         self._waits.note_change()
         token = current_work.set(work)
         try:
-            # The reply to the last write may have given the permission already.
-            if asyncio.get_running_loop().time() >= self._writer.may_start_until_s:
+            is_new_name = is_announced and self._writer.announce_step(name)
+            # The reply to the last write may have given the permission already. But an announcement has no reply,
+            # and a worker that has stopped the attempt drops it.
+            if is_new_name or asyncio.get_running_loop().time() >= self._writer.may_start_until_s:
                 await self._ask_to_start(work)
             yield
         except Exception as error:

@@ -246,6 +246,7 @@ class OwnerLink:
     ) -> AttemptWrite:
         """Return the write that commits a handler's changes. A key that it read must still have that version."""
         write = write_of_entries(entries, self.assignment.attempt, thread=self.assignment.thread)
+        write.is_early_commit = is_early
         target = write.appends if is_early else write.changes
         add_changes(target, changes, read=self._reads.values | self._forgotten_values)
         return write

@@ -21,6 +21,7 @@ from worker_agent.tasks.owner.store import relatives
 from worker_agent.tasks.owner.store.live import OwnerAttempt
 from worker_agent.tasks.owner.store.relatives import Relation, Relative
 from worker_agent.tasks.owner.store.table import TaskTable
+from worker_agent.tasks.owner.threads import effects
 
 
 class Children:
@@ -70,6 +71,7 @@ class Children:
         relation = Relation.DETACHED if child.is_detached else Relation.CHILD
         key = relatives.add(attempt.tenant, attempt.row, Relative(child.submission.id, relation))
         attempt.row.log_bytes += len(key)
+        effects.note_child(attempt.row, child.submission.name)
         self._outbox.post(
             attempt.tenant, OutboxMessage(submission=child.submission, sender_id=attempt.task.id), on_reply
         )

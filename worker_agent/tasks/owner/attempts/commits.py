@@ -26,6 +26,7 @@ from worker_agent.tasks.owner.queueing.messages import Messages
 from worker_agent.tasks.owner.schedules import Schedules
 from worker_agent.tasks.owner.store.live import OwnerAttempt
 from worker_agent.tasks.owner.store.tenants import Tenants
+from worker_agent.tasks.owner.threads import effects
 
 DELAYED_CHILDREN_MAX = 10_000
 """The limit on the children in one commit."""
@@ -95,6 +96,7 @@ class Commits:
         if not self.commit(attempt, transaction.changes):
             return False
         write.steps.append(transaction.accepted_step)
+        effects.note_commit(attempt.row, transaction.changes)
         return True
 
     def _checked_children(self, attempt: OwnerAttempt, changes: TurnChanges) -> list[ChildRequest]:

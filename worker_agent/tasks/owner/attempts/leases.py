@@ -29,6 +29,7 @@ from worker_agent.tasks.owner.store.live import LiveTask, OwnerAttempt
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.subscribers import Subscribers
+from worker_agent.tasks.owner.threads import effects
 
 
 class Leases:
@@ -203,6 +204,8 @@ class Leases:
         row = attempt.row
         task = row.task
         attempt.unsaved.write()
+        if not attempt.has_last_write:
+            effects.note_missing_writes(row)
         attempt.pool.before_end(attempt, result)
         self.detach(attempt)
         row.attempt_id = 0

@@ -93,6 +93,8 @@ class OwnerAttempt(Claim):
         # Writes: attempts/writes.py. Invariant: row.last_write <= applied_write <= received_write.
         self.received_write = row.last_write
         self.applied_write = row.last_write
+        self.has_last_write = False
+        """Whether the write with its result has had its turn, even if it was refused."""
         self.blocked_writes: deque[AttemptWrite] | None = None
         """A commit that waits for the user's pending writes, and the writes after it."""
         self.unsaved = UnsavedJournal(entry.tenant, row)

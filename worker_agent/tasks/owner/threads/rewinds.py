@@ -96,13 +96,13 @@ class Rewinds:
         self._store(tenant, head, event, unfinished)
 
     def _add_unfinished_work(self, tenant: Tenant, rewind: ThreadEvent, turns: list[TurnRow]) -> None:
-        """Add to a rewind the steps of the turns that it cancels, which have no `end` to name them yet."""
+        """Add to a rewind the effects of the turns that it cancels, which have no `end` to name them yet."""
         for turn in turns:
             row = self._table.row(tenant, turn.id)
             if row is None or turn.superseded_by:
                 continue
-            effects.add_steps(rewind, tenant, row)
-            # A step that has begun is recorded nowhere, and a cancelled attempt's writes are refused.
+            effects.add_turn(rewind, row)
+            # It may begin another step before it learns that it is cancelled.
             entry = self._table.entries.get(turn.id)
             if entry and entry.attempt and not turn.approvals:
                 rewind.has_unlisted_effects = True

@@ -8,19 +8,19 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from coordinator.api.v1.task_pb2 import JournalEntry, TaskSignal, TaskUpdate, ThreadCursor
+from coordinator.api.v1.dispatch_pb2 import AttemptResult
+from coordinator.api.v1.task_pb2 import TaskSignal, TaskUpdate, ThreadCursor
 from coordinator.api.v1.thread_pb2 import ThreadPage, ThreadRange, ThreadRewind, ThreadSearch, TurnUsage
 from coordinator.apps.threads.spans import span_of_turns
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import InvalidRequest, Refused, TaskFinished
 from coordinator.common.model.keys import JOURNAL_PREFIX, THREAD_PREFIX
 from coordinator.common.model.scope import Scope
-from coordinator.fleet.tasks.entry_details import EntryDetails, Role
 from coordinator.fleet.tasks.waits import new_answer
 from tests.support.drivers.owner import Attempt, Fleet, run
 from worker_agent.tasks.owner.lifecycle import ATTEMPTS_KEPT
 from worker_agent.tasks.owner.machine import Owner
-from worker_agent.tasks.owner.store.rows import PAGE_BYTES
+from worker_agent.tasks.owner.threads.effects import LISTED_MAX
 from worker_agent.tasks.owner.threads.search import BYTES_MAX, search_threads
 from worker_agent.tasks.owner.threads.summaries import RETRY_S_MIN
 
@@ -223,22 +223,17 @@ def test_a_rewind_names_the_tools_that_ran(chat: Chat) -> None:
     assert not chat.read().approvals
 
 
-def step(name: str, kind: str = "step", role: Role = "effect") -> bytes:
-    details = EntryDetails(path=name, role=role, inputs={"0": "x"})
-    return JournalEntry(kind=kind, name=name, details=details.to_json()).SerializeToString()
-
-
 def pay(chat: Chat) -> Attempt:
     """Start a turn that is approved, and runs steps."""
     turn = chat.start("book")
     ask(turn)
     chat.answer(turn, chat.read().approvals[0].id)
-    turn.write(steps=[step("pay"), step("think", role="model"), step("pay"), step("mail", "failure")])
+    turn.write(starting_steps=["pay", "pay", "mail"], is_lazy=True)
     return turn
 
 
 def test_a_rewind_names_approvals_and_steps_and_passes_them_on(chat: Chat) -> None:
-    """A failed step counts, a model call does not, and the same approval is listed each time that it was given."""
+    """The same approval is listed each time that it was given."""
     chat.talk("hi")
     for _ in range(2):
         pay(chat).finish()
@@ -264,14 +259,71 @@ def test_a_rewind_names_the_steps_of_an_unfinished_turn(chat: Chat, is_running: 
     assert rewind.has_unlisted_effects == is_running
 
 
-def test_a_step_beyond_the_first_page_is_not_passed_over_in_silence(chat: Chat) -> None:
+def test_too_many_steps_are_not_passed_over_in_silence(chat: Chat) -> None:
     """The end and the rewind say that their lists are incomplete."""
     turn = chat.start("work")
-    for _ in range(8):
-        turn.write(steps=[JournalEntry(kind="step", value="x" * (PAGE_BYTES // 4)).SerializeToString()])
-    turn.write(steps=[step("pay")])
+    turn.write(starting_steps=[f"step {number}" for number in range(LISTED_MAX + 1)])
     turn.finish()
     chat.talk("never mind", rewind={"position": 1})
+    assert chat.read().events[0].has_unlisted_effects
+
+
+@pytest.mark.parametrize("outcome", ["TIMED_OUT", "CRASHED", "FAILED"])
+@pytest.mark.parametrize("names", [[], ["pay"]])
+def test_an_end_names_the_step_that_was_cut_off(chat: Chat, outcome: str, names: list[str]) -> None:
+    """A turn that has begun none certainly has no effects."""
+    turn = chat.start("work")
+    turn.write(starting_steps=names, is_lazy=True)
+    turn.finish(outcome, is_final=True)
+    end = chat.read().events[-1]
+    assert (end.effect_step_names, end.lists_effects, end.has_unlisted_effects) == (names, True, False)
+
+
+def test_a_lost_attempt_may_have_done_anything(chat: Chat) -> None:
+    """Its announcement of a step may have been lost with it."""
+    turn = chat.start("work")
+    attempt = chat.owner.table.attempt_of(turn.task_id)
+    chat.owner.leases.abort(attempt, AttemptResult(outcome="ATTEMPT_OUTCOME_LOST", error="lost", is_final=True))
+    chat.fleet.settle()
+    assert chat.read().events[-1].has_unlisted_effects
+
+
+PUT = {"mutations": [{"key": "balance", "put": b"1"}]}
+
+
+@pytest.mark.parametrize(
+    ("write", "is_counted"),
+    [
+        ({"changes": PUT}, True),
+        ({"transaction": {"changes": PUT}}, True),
+        ({"appends": PUT, "is_early_commit": True}, True),
+        ({"appends": PUT}, False),
+        ({"changes": {}}, False),
+    ],
+)
+def test_a_rewind_reports_the_handlers_changes(chat: Chat, write: dict[str, Any], is_counted: bool) -> None:
+    """What an adapter appends does not count."""
+    turn = chat.start("work")
+    turn.write(**write)
+    turn.finish()
+    chat.talk("never mind", rewind={"position": 1})
+    assert chat.read().events[0].has_changed_state == is_counted
+
+
+def test_a_rewind_names_child_tasks(chat: Chat) -> None:
+    """A child may pay in its parent's place."""
+    turn = chat.start("work")
+    turn.child("work", is_detached=True)
+    turn.finish()
+    chat.post("never mind", rewind={"position": 1})
+    assert chat.read().events[0].child_task_names == ["work"]
+
+
+def test_the_effects_of_a_turn_from_before_cluster_version_3_are_unknown(chat: Chat) -> None:
+    """Its end lists no steps, whatever it has done."""
+    chat.owner.turns._cluster_version = lambda: 2
+    chat.talk("hi")
+    chat.post("never mind", rewind={"position": 1})
     assert chat.read().events[0].has_unlisted_effects
 
 

@@ -54,7 +54,7 @@ export class Actions {
     this.#abandoned = this.#abandoned.filter((each) => each.id !== action.id);
     // The user has acted on these notices. Any other stays until it is dismissed.
     const topicOf = (each) => (each.kind === "answer" ? each.id : each.kind);
-    this.notices = this.notices.filter((each) => each.action && topicOf(each.action) !== topicOf(action));
+    this.notices = this.notices.filter((each) => !each.action || topicOf(each.action) !== topicOf(action));
     this.pending = [...this.pending, action];
     this.#advance();
   }

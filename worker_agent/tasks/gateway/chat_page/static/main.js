@@ -1,6 +1,7 @@
 // Signs in, and connects the chat to the browser.
 import { Chat } from "./chat.js";
 import { Gateway } from "./gateway.js";
+import { claimStorage } from "./storage.js";
 import { showChat, showMessage } from "./view/page.js";
 import { drawSoon, focusComposer } from "./view/screen.js";
 
@@ -28,6 +29,7 @@ async function signIn() {
   if (isSwitch && !confirm(`You are signed in as ${localStorage.chatUser}. Switch to ${session.user}?`)) return signIn();
   localStorage.chatToken = token;
   localStorage.chatUser = session.user;
+  claimStorage(session.user);
   return new Chat(gateway, session);
 }
 

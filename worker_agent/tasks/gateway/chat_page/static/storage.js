@@ -9,10 +9,16 @@ export function hasOverflowed() {
   return overflowed.size > 0;
 }
 
+/** Forget what another user has left in this tab. */
+export function claimStorage(user) {
+  if (sessionStorage.getItem("user") !== user) sessionStorage.clear();
+  sessionStorage.setItem("user", user);
+}
+
 /** Return the ids of the user's threads for which something is kept. */
 export function storedThreadIds(user) {
   const ids = SLOTS.flatMap((slot) => {
-    const prefix = `${slot}/${user}/`;
+    const prefix = `${slot}/${encodeURIComponent(user)}/`;
     const keys = Object.keys(sessionStorage).filter((key) => key.startsWith(prefix));
     return keys.map((key) => key.slice(prefix.length));
   });
@@ -24,7 +30,7 @@ export class ThreadStorage {
   #suffix;
 
   constructor(user, threadId) {
-    this.#suffix = `/${user}/${threadId}`;
+    this.#suffix = `/${encodeURIComponent(user)}/${threadId}`;
   }
 
   get(slot) {

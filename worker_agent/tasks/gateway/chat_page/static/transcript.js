@@ -99,7 +99,9 @@ export class Transcript {
   /** Return what the turns have done that a rewind to the message at a position would supersede. */
   effectsFrom(position) {
     const taker = this.events.find((each) => each.type === "end" && each.turn_position === position)?.taker;
-    const effects = effectsOf(this.events.filter((each) => each.turn_position >= position || (taker && each.turn === taker)));
+    // A rewind belongs to no turn.
+    const isSuperseded = (each) => (each.turn_position || each.position) >= position || (taker && each.turn === taker);
+    const effects = effectsOf(this.events.filter(isSuperseded));
     // Only its end names a turn's steps.
     const hasUnfinished = [...this.unfinished.values()].some((each) => each >= position);
     if (hasUnfinished || this.events[0].position > position) effects.has_unlisted_effects = true;
