@@ -614,7 +614,8 @@ class AsyncQueuesClient(Namespace):
             paused: Make `all` select paused tasks instead.
 
         Raises:
-            Refused: A task is a run of a schedule that has an unfinished run. The other tasks were redriven.
+            Refused: A task is a run of a schedule that has an unfinished run, or a turn that an edit, a regeneration
+                or a reset has replaced. The other tasks were redriven.
         """
         request = task_pb2.ResolveDeadLettersRequest(
             ids=_as_list(ids), all=all, pool=pool, queue=queue, expired=expired, paused=paused

@@ -72,7 +72,8 @@ def redrive(session: Session, /, ids: tuple[str, ...], all: bool, pool: str, que
     """Queue dead letters, expired or paused tasks again.
 
     The task keeps its id and its completed steps, and gets a new set of attempts. It has no deadline.
-    A run of a schedule is refused while that schedule has an unfinished run. A paused task is only tried again now.
+    A run of a schedule is refused while that schedule has an unfinished run. So is a turn that an edit, a
+    regeneration or a reset has replaced. A paused task is only tried again now.
 
     \b
     Examples:

@@ -27,7 +27,7 @@ from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.store.tenants import Tenants
 from worker_agent.tasks.owner.threads.answers import Answers
-from worker_agent.tasks.owner.threads.rows import is_withdrawn, open_approval
+from worker_agent.tasks.owner.threads.rows import is_superseded, is_withdrawn, open_approval
 from worker_agent.tasks.owner.threads.turns import Turns
 
 WATCHERS_MAX = 100
@@ -158,7 +158,8 @@ class Control:
         """Queue a dead letter or an expired task again.
 
         Raises:
-            Refused: It is trimmed or a system user's, its schedule has an unfinished run, or it is still not admitted.
+            Refused: It is trimmed, a system user's or a superseded turn, its schedule has an unfinished run, or it is
+                still not admitted.
         """
         task = row.task
         if SYSTEM_USER.fullmatch(task.user):  # See `Endings.end`.
@@ -172,6 +173,13 @@ class Control:
                 RefusalReason.PRECONDITION,
                 f"task {task.id} cannot run again, because its arguments and steps were deleted when its shard reached "
                 "tasks.history_bytes_max; submit it again with a new idempotency key",
+            )
+        if is_superseded(tenant, task):  # It would carry out a withdrawn request, and the thread would hide that.
+            raise Refused(
+                RefusalReason.PRECONDITION,
+                f"did not redrive task {task.id}, because an edit, a regeneration or a reset has replaced its turn in "
+                f"thread {task.thread!r}; drop it with `clusterctl queues drop {task.id}`. "
+                "Any other selected task that can run again was redriven",
             )
         if task.resident_memory_mb:  # A newer task may be running it.
             self._retention.delete(tenant, row)

@@ -22,6 +22,7 @@ from worker_agent.tasks.owner.store.live import OwnerAttempt
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.store.tenants import Tenants
+from worker_agent.tasks.owner.threads.rows import is_superseded
 
 
 class Applied(NamedTuple):
@@ -123,8 +124,10 @@ class Inbox:
         # A parent that has been redriven would fail again on the same failed child, so that runs again too.
         is_failed_child = task.state in model.REDRIVABLE_STATES and task.caller_id == message.sender_id
         is_of_earlier_run = task.run_unix_ms < message.run_unix_ms and task.finished_unix_ms <= message.run_unix_ms
-        if is_failed_child and is_of_earlier_run and not SYSTEM_USER.fullmatch(task.user):  # See `Control.redrive`.
-            self._control.redrive(tenant, row)
+        if is_failed_child and is_of_earlier_run:
+            is_refused = SYSTEM_USER.fullmatch(task.user) or is_superseded(tenant, task)  # See `Control.redrive`.
+            if not is_refused:
+                self._control.redrive(tenant, row)
         if task.state not in model.FINAL_STATES:
             self._control.add_watcher(tenant, row, message.sender_id)
             return []

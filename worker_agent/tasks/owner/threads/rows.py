@@ -8,6 +8,7 @@ from typing import NamedTuple
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.api.v1.thread_pb2 import RewindsRow, Thread, ThreadEvent, ThreadRow, ThreadTotals, TurnRow
 from coordinator.apps.threads import model
+from coordinator.apps.threads.spans import Coverage
 from coordinator.common.model.keys import THREAD_TOTALS_KEY
 from worker_agent.tasks.owner.store.rows import PAGE_BYTES
 from worker_agent.tasks.owner.store.tenant import Tenant
@@ -110,6 +111,14 @@ def has_turn(tenant: Tenant, task: Task) -> bool:
     head = read_head(tenant, task.thread)
     # A thread with a higher sequence number is a new one with the same id.
     return head is not None and not head.is_deleting and head.sequence <= task.sequence
+
+
+def is_superseded(tenant: Tenant, task: Task) -> bool:
+    """Return whether a task is a turn whose message a rewind or a reset has superseded."""
+    head = read_head(tenant, task.thread) if task.thread else None
+    if head is None or not has_turn(tenant, task):
+        return False
+    return Coverage(read_rewinds(tenant, head.thread)).superseded_by(task.thread_position) > 0
 
 
 def is_withdrawn(tenant: Tenant, task: Task) -> bool:

@@ -15,7 +15,7 @@ from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRange, ThreadRow
 from coordinator.apps.threads import model
 from coordinator.apps.threads.drafts import Drafts
 from coordinator.common.config.settings import StateSettings
-from coordinator.common.model.errors import QueueFull
+from coordinator.common.model.errors import QueueFull, Refused
 from coordinator.common.model.keys import JOURNAL_PREFIX
 from coordinator.common.model.options import DAY_S
 from coordinator.common.model.scope import Scope
@@ -62,8 +62,8 @@ def fleet() -> Fleet:
     return fleet
 
 
-def post(fleet: Fleet, thread: str = "a", text: str = "hi") -> str:
-    return fleet.submit("work", user="ann", thread=thread, message={"text": text})
+def post(fleet: Fleet, thread: str = "a", text: str = "hi", **fields: object) -> str:
+    return fleet.submit("work", user="ann", thread=thread, message={"text": text}, **fields)
 
 
 def transcript(fleet: Fleet) -> list[ThreadEvent]:
@@ -232,3 +232,33 @@ def test_deleting_a_thread_deletes_the_arguments_and_journals_of_its_turns(fleet
         assert b"secret" not in stored()
     fleet.sweep(DAY_S)
     assert b"reply" not in stored()
+
+
+@pytest.mark.parametrize("rewind", [{"position": 3}, {"position": 1}, {"is_reset": True}])
+def test_a_turn_that_the_user_has_withdrawn_is_not_redriven(fleet: Fleet, rewind: dict[str, int]) -> None:
+    """Its message, or an earlier one, has been edited, or the thread has been reset."""
+    post(fleet)
+    fleet.finish("REJECTED")
+    turn = post(fleet)
+    fleet.finish("REJECTED")
+    post(fleet, rewind=rewind)
+    fleet.finish()
+    before = transcript(fleet)
+    with pytest.raises(Refused, match=f"did not redrive task {turn}, because an edit"):
+        fleet.on_task(Owner.redrive, turn)
+    fleet.settle()
+    assert not fleet.assigned
+    assert transcript(fleet) == before
+
+
+def test_a_turn_before_an_edited_message_is_redriven(fleet: Fleet) -> None:
+    """The edit has not replaced it."""
+    turn = post(fleet)
+    fleet.finish("REJECTED")
+    post(fleet)
+    fleet.finish()
+    post(fleet, rewind={"position": 3})
+    fleet.finish()
+    fleet.on_task(Owner.redrive, turn)
+    fleet.finish(result='"late"')
+    assert [each.text for each in transcript(fleet) if each.type == "assistant"][-1] == "late"

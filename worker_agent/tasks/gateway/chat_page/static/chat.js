@@ -107,9 +107,10 @@ export class Chat {
   noteEvent(thread, event) {
     if (!event.position) return;
     if (event.position === 1) this.refreshList();
+    this.#markRead(thread.id, event.unix_ms);
+    if (event.superseded_by) return; // The page does not show it.
     if (["assistant", "notice", "approval", "end"].includes(event.type) && event.text) this.announcement = event.text;
     else if (event.type === "approval") this.announcement = "An approval is waiting for your answer.";
-    this.#markRead(thread.id, event.unix_ms);
   }
 
   isUnread(head) {
