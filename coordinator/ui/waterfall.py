@@ -77,6 +77,8 @@ def entry_row(entry: JournalEntry, chars_max: int = TEXT_CHARS_MAX) -> Row | Non
             note = _wake_note(name, details.woken_by)
             row = replace(row, kind="wait", note=note, path=shorten(details.path.removesuffix("e")))
             texts = [("signal", entry.value)] * (note == "signalled")
+            if texts and details.woken_by and details.woken_by.sender:
+                row = replace(row, note=shorten(f"signalled by {details.woken_by.sender}"))
         elif entry.kind == "failure" and (path := _details(entry).path).endswith("e"):
             row, texts = replace(row, kind="wait", note="cancelled", path=shorten(path.removesuffix("e"))), []
         elif entry.kind == "failure":

@@ -13,6 +13,7 @@ from coordinator.common.model.errors import CoordinatorError, RefusalReason, Ref
 from coordinator.common.rpc.outcomes import single_attempt
 from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.workers import WorkerLinks
+from coordinator.common.tls import attribution
 
 POLL_INTERVAL_S = 0.3
 """The polling interval while a followed launch has not started or its worker is unreachable."""
@@ -98,7 +99,8 @@ class RunOutputReader:
         except Unreachable as error:
             raise WorkerUnreachable(f"{worker_id} has the output and cannot be reached: {error}") from None
         link.streams += 1
-        stream = link.launches.ReadOutput(request, timeout=None if request.follow else self._timeout_s)
+        timeout_s = None if request.follow else self._timeout_s
+        stream = link.launches.ReadOutput(request, timeout=timeout_s, **attribution.call_options())
         try:
             with single_attempt(link.address, request):
                 async for chunk in stream:

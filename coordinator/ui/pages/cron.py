@@ -12,6 +12,7 @@ from coordinator.client import AsyncClusterClient
 from coordinator.common.model.cron import FAILURE_STATES
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, RefusalReason, Refused
 from coordinator.common.schedule.parser import load_zone, zone_error
+from coordinator.common.tls import attribution
 from coordinator.features.cron.cli.formatting import zone_name
 from coordinator.ui.period import read_period
 from coordinator.ui.routing import Action, Context, Done, PageRoute, View, gather
@@ -140,7 +141,9 @@ async def _jobs(view: View) -> Context:
     }
 
 
-async def _read_run(cluster: AsyncClusterClient, job_id: str, at_ms: int) -> tuple[Launch, str, str]:
+async def _read_run(
+    cluster: AsyncClusterClient, job_id: str, at_ms: int, *, token_name: str
+) -> tuple[Launch, str, str]:
     """Return a launch, the end of its output, and a note if that is incomplete."""
     history = await cluster.cron.history(job_id=job_id, since_unix_ms=at_ms, until_unix_ms=at_ms)
     wanted = (job_id, at_ms)  # The history of a job that runs on every machine has the launches of its copies.
@@ -150,17 +153,21 @@ async def _read_run(cluster: AsyncClusterClient, job_id: str, at_ms: int) -> tup
     output, note = b"", ""
     try:
         if launch.started_unix_ms:
-            async for chunk in cluster.cron.logs(job_id, at_ms):
-                output = (output + chunk.data)[-OUTPUT_BYTES_MAX:]
-                if chunk.offset_bytes + len(chunk.data) > len(output):
-                    note = "Earlier output is omitted; see `clusterctl cron logs`."
+            with attribution.acting_for(token_name):
+                async for chunk in cluster.cron.logs(job_id, at_ms):
+                    output = (output + chunk.data)[-OUTPUT_BYTES_MAX:]
+                    if chunk.offset_bytes + len(chunk.data) > len(output):
+                        note = "Earlier output is omitted; see `clusterctl cron logs`."
     except CoordinatorError as error:
         output, note = launch.output, f"Only the end is available: {error}"
     return launch, output.decode(errors="replace"), note
 
 
 async def _run(view: View) -> Context:
-    return {"run": await view.read(_read_run, view.cluster, view.text("job"), view.number("time", int))}
+    at_ms = view.number("time", int)
+    # The token's name is part of the cache key, so the audit log has every user who has seen the output.
+    run = await view.read(_read_run, view.cluster, view.text("job"), at_ms, token_name=view.user.token.name)
+    return {"run": run}
 
 
 async def _trigger(view: View) -> Done:

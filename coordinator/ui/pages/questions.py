@@ -57,12 +57,14 @@ async def _list(
 
 
 async def _questions(view: View) -> Context:
-    staff_only = bool(view.text("staff"))
+    # An answer to a user's question is given in that user's place, so those questions are listed only on request.
+    staff_only = view.text("asked") != "anyone"
     page = await view.read(
         _list, view.cluster, view.user, name=view.text("name"), user=view.text("user"), staff_only=staff_only
     )
     return {
         "page": page,
+        "staff_only": staff_only,
         "is_complete": page is not None and not page.is_truncated and not page.silent_shards,
         "answer_field": answer_field,
         "describe_silent": describe_silent,

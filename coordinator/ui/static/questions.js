@@ -10,6 +10,12 @@ function close(row, templateId) {
   return answers;
 }
 
+/** Replace a row's age with its time, because the server no longer updates it. */
+function showFixedTime(row) {
+  const time = row.querySelector("time");
+  if (time && time.textContent !== time.title) time.textContent = time.title;
+}
+
 /** Merge the list of a newly fetched page into the one that is shown, if this page has one. */
 export function updateQuestions(page, { mayClose }) {
   const shown = document.getElementById("questions");
@@ -21,6 +27,7 @@ export function updateQuestions(page, { mayClose }) {
   for (const row of shown.children) {
     const wanted = open.get(row.dataset.key);
     open.delete(row.dataset.key);
+    if (!wanted) showFixedTime(row);
     if (row.dataset.closed === "own-answer") continue;
     if (wanted) patch(row, wanted);
     else if (closesMissing && !row.dataset.closed) close(row, "no-longer-open");

@@ -310,14 +310,20 @@ function answerTo(approval, events) {
   return events.findLast((each) => each.type === "answer" && each.approval_id === approval.id);
 }
 
+/** Return whether an answer came with a certificate or another's token. A task may only pass on the user's own reply. */
+function isFromStaff({ sender = "" }) {
+  return sender.includes("/") && !sender.startsWith("task/");
+}
+
 function outcome(choices, events) {
   for (const choice of choices) {
     const answer = answerTo(choice, events);
     if (answer?.is_withdrawn) return "Withdrawn by a later message";
     if (answer?.value === undefined) continue;
-    if (answer.value === false) return "Denied";
-    if (answer.value !== true) return `Answered ${JSON.stringify(answer.value)}`;
-    return choices.length > 1 ? `Chose ${inWords(choice.signal)}` : "Approved";
+    const by = isFromStaff(answer) ? " (by staff or a service)" : "";
+    if (answer.value === false) return `Denied${by}`;
+    if (answer.value !== true) return `Answered ${JSON.stringify(answer.value)}${by}`;
+    return choices.length > 1 ? `Chose ${inWords(choice.signal)}${by}` : `Approved${by}`;
   }
   return "Closed";
 }

@@ -7,6 +7,7 @@ import pytest
 import requests
 from playwright.async_api import expect
 
+from coordinator.api.records import CronJobSpec
 from coordinator.features.auth.tokens.sign_in import sign_in_link
 from tests.integration.coordinator.ui.locators import card, click
 from tests.support.accessibility import serious_faults
@@ -173,12 +174,16 @@ async def test_a_question_that_somebody_else_has_answered_says_so(page, client, 
     """It keeps its place, so no click lands on the next one. An outdated page is told that its answer is late."""
     handle = asking(client, "buy", "fay")
     await page.goto("/questions?user=fay")
+    await expect(card(page, "Open questions")).to_contain_text("Questions for users are not listed")
+    await page.get_by_label("Asked of").select_option("For users or staff")
+    await click(page, "Filter")
     await expect(question(page, "Charge 10?")).to_contain_text("Approve")
     handle.signal("ok", False)
     rows = card(page, "Open questions").get_by_role("listitem")
     await expect(rows).to_contain_text(["Charge 10?", "Charge 900?"])
     await expect(rows.first).to_contain_text("It has been answered meanwhile")
     await expect(rows.first.get_by_role("button")).to_have_count(0)
+    await expect(rows.first.locator("time")).to_contain_text("UTC")
 
     await click(page, "● Live")
     handle.signal("ok", False)
@@ -187,6 +192,33 @@ async def test_a_question_that_somebody_else_has_answered_says_so(page, client, 
     await expect(page.get_by_role("status")).to_contain_text("this answer does not count")
     await expect(rows.last).to_contain_text("It has been answered meanwhile")
     assert "409" in errors.pop()
+
+
+async def test_an_answer_in_the_place_of_a_user_says_so(page, client):
+    """The transcript does not name the token, and the timeline does."""
+    handle = client.threads.post("talk", "hi", user="hal", thread="a")
+    await page.goto("/questions?user=hal&asked=anyone")
+    await click(page, "Approve")
+    handle.result(WAIT_S)
+    await page.goto("/users/threads?id=hal&thread=a")
+    await expect(page.get_by_text("Approved (by staff or a service)")).to_be_visible()
+    await page.goto(f"/tasks/{handle.id}")
+    await expect(card(page, "Timeline")).to_contain_text("signalled by token/")
+
+
+async def test_the_audit_log_names_who_has_read_the_output_of_a_run(page, client):
+    """Each reader has a line, although other reads are shared."""
+    client.cron.apply([CronJobSpec(id="greet", schedule="0 3 1 1 *", command=["echo", "hello"])])
+    wait_until(lambda: not client.status().jobs_without_owner, "the job has an owner")
+    client.cron.trigger("greet")
+    (launch,) = wait_until(lambda: client.cron.history(states=["succeeded"]).launches, "it has run")
+    for name in ("ida", "jo"):
+        await sign_in(page, client, name, "operator")
+        await page.goto(f"/cron/greet/{launch.scheduled_at_unix_ms}")
+        await expect(page.locator("main")).to_contain_text("hello")
+    records = [each for log in client.access.audit().values() for each in log.records]
+    readers = {each.details.split()[0] for each in records if each.action == "LaunchService/ReadOutput"}
+    assert readers == {"for_token='ida'", "for_token='jo'"}
 
 
 async def test_a_slow_action_is_shown_and_hides_no_other(page, client, errors):

@@ -48,4 +48,6 @@ async def test_a_question_has_the_field_that_its_answers_need(monkeypatch, expec
 )
 async def test_an_incomplete_list_closes_no_question(monkeypatch, response):
     """A question that it lacks may still be open."""
-    assert "data-complete" not in await page_with(monkeypatch, response)
+    page = await page_with(monkeypatch, response)
+    assert "data-complete" not in page
+    assert "No open question" not in page

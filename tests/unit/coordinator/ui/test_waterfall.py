@@ -31,7 +31,7 @@ def suspended_task() -> tuple[TaskInfo, list[Row]]:
         AttemptInfo(number=number, started_unix_ms=start_ms, finished_unix_ms=start_ms + 100, outcome="suspended")
         for number, start_ms in ((1, 100), (2, 900))
     ]
-    signalled = EntryDetails(path="/w.1e", role="time", woken_by=WakeCause("yes", signal_id="id"))
+    signalled = EntryDetails(path="/w.1e", role="time", woken_by=WakeCause("yes", signal_id="id", sender="token/a"))
     return TaskInfo(state="waiting", submitted_unix_ms=50, attempts=attempts), [
         row("step", "ctx.submit fetch", 1, 110, 111, child_id="kid"),
         row("wait", "ctx.wait_for yes", 1, 150, details=EntryDetails(path="/w.1", role="time").to_json()),
@@ -48,7 +48,7 @@ def test_waits_and_children_span_attempts() -> None:
         ("Queued", 50, 100, ""),
         ("Attempt 1", 100, 200, "suspended"),
         ("fetch", 110, 9_000, "failed"),
-        ("ctx.wait_for yes", 150, 910, "signalled"),
+        ("ctx.wait_for yes", 150, 910, "signalled by token/a"),
         ("Suspended", 200, 900, ""),
         ("Attempt 2", 900, 1_000, "suspended"),
         ("ctx.sleep", 950, 0, "still waiting"),
