@@ -16,7 +16,6 @@ from coordinator.api.v1.thread_pb2 import ThreadEvent, ThreadRow, TurnRow
 from coordinator.apps.threads import model
 from coordinator.apps.threads.controls import ControlKind
 from coordinator.apps.threads.regeneration import NAMES_VERSION_MIN
-from coordinator.apps.threads.spans import Coverage
 from coordinator.common.model.errors import Overloaded, QueueFull
 from coordinator.features.blobs.reference import parse_reference
 from coordinator.fleet.tasks.model import chat_error, state_name
@@ -86,17 +85,15 @@ class Turns:
         self._transcripts.save(edit)
 
     def reopen(self, tenant: Tenant, task: Task) -> None:
-        """Let a dead letter that is redriven write to its thread again."""
+        """Let a dead letter that is redriven write to its thread again. It must not be superseded."""
         if not rows.has_turn(tenant, task):
             return
         edit = self._transcripts.begin_or_create(tenant, task.thread)
-        coverage = Coverage(rows.read_rewinds(tenant, edit.head.thread))
         edit.head.turns.add(
             id=task.id,
             position=task.thread_position,
             stored_outputs=task.outputs,
             last_message=edit.head.thread.length,
-            superseded_by=coverage.superseded_by(task.thread_position),
         )
         self._transcripts.save(edit)
 
