@@ -21,6 +21,7 @@ from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.errors import InvalidArguments, InvalidRequest
 from coordinator.fleet.tasks.functions import Declaration, declare
 from coordinator.fleet.tasks.json_budget import OverBudget, current_json_budget
+from coordinator.fleet.tasks.nesting import TOO_DEEP, is_too_deep
 from coordinator.fleet.tasks.payloads import to_json
 from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS, find_unset, mark_unset, with_unset
 from coordinator.fleet.tasks.unset_spacing import read_spacing
@@ -85,6 +86,8 @@ def _allow_unset_fields(model: type[pydantic.BaseModel]) -> type[pydantic.BaseMo
 def _check_arguments(name: str, schema: str, decode: Callable[[str], Any], arguments: Mapping[str, Any]) -> None:
     def restore() -> Any:
         text = to_json(arguments)
+        if is_too_deep(text):
+            raise InvalidArguments(f"invalid arguments for {name}: {TOO_DEEP}")
         if current_json_budget.get() and not is_cheap(schema, text):  # A validator cannot be stopped once it runs.
             raise OverBudget
         return decode(text)

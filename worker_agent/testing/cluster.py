@@ -37,6 +37,7 @@ from coordinator.common.model.errors import CoordinatorError, InvalidArguments
 from coordinator.features.auth.keys.grants import Grants
 from coordinator.features.cron.codec import declared_job, loop_to_proto
 from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.nesting import TOO_DEEP
 from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS
 from worker_agent.cluster.state.writes import PendingWrite
 from worker_agent.cluster.storage.interface import Reader
@@ -200,7 +201,8 @@ class MemoryCluster:
         definition = model.find_definition(self._node.context.catalog, submission.name)
         arguments = self.blobs.load(submission.arguments or "{}")
         if problem := find_problem(definition.arguments_schema, arguments, may_backtrack=False):
-            self._app.handlers[definition.name].decode(arguments)  # Its error says more.
+            if problem != TOO_DEEP:
+                self._app.handlers[definition.name].decode(arguments)  # Its error says more.
             raise InvalidArguments(f"invalid arguments for {definition.name}: {problem}")
 
     async def check_arguments(self, submission: TaskSubmission) -> None:

@@ -12,6 +12,7 @@ from functools import cache, partial
 from typing import Any, NoReturn
 
 from coordinator.fleet.tasks.json_budget import JsonBudget, current_json_budget
+from coordinator.fleet.tasks.nesting import TOO_DEEP
 
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 _encode_ascii = json.JSONEncoder(allow_nan=False, separators=(",", ":")).encode
@@ -29,7 +30,9 @@ def to_json(value: object, *, converts_keys: bool = False) -> str:
         text = _encode(value if isinstance(value, str) else to_plain(value, converts_keys=converts_keys))
         text.encode()  # Refuses lone surrogates.
         return text
-    except (TypeError, RecursionError) as error:
+    except RecursionError:
+        raise ValueError(f"the value contains itself, or its {TOO_DEEP}") from None
+    except TypeError as error:
         raise ValueError(str(error)) from None
 
 
@@ -40,8 +43,8 @@ def plain_to_json(value: object) -> str:
         if len(text) > WIDE_TEXT_CHARS_MAX or "\\u" not in text:
             return text
         text = _encode(value)  # It is shorter.
-    except RecursionError as error:
-        raise ValueError(str(error)) from None
+    except RecursionError:
+        raise ValueError(TOO_DEEP) from None
     text.encode()  # Refuses lone surrogates.
     return text
 

@@ -18,6 +18,7 @@ from typing import NamedTuple, NoReturn
 from coordinator.common.model.errors import CorruptData
 from coordinator.features.blobs.reference import Reference
 from coordinator.features.blobs.transfer import decompress
+from coordinator.fleet.tasks.nesting import TOO_DEEP, is_too_deep
 from coordinator.fleet.tasks.schemas import compile_schema
 from coordinator.fleet.tasks.unset_fields import UNSET_FIELDS
 from worker_agent.tasks.rpc.arguments.digests import digest_arguments
@@ -56,13 +57,17 @@ def find_problem(schema: str, text: str, *, may_backtrack: bool) -> str:
         arguments = _DECODER.decode(text)
         if not isinstance(arguments, dict):
             raise ValueError("expected a JSON object")
+        if is_too_deep(text):
+            return TOO_DEEP
         if lone := _LONE_SURROGATE.search(text.replace(r"\\", "_")):
             raise ValueError(f"{lone[0]} is half of a surrogate pair; send the whole character")
         arguments.pop(UNSET_FIELDS, None)  # It describes the arguments, and is not one of them.
         # Without a validator, for example for a pattern in Python's dialect, only the handler process validates.
         if schema and (validate := compile_schema(schema, may_backtrack)):
             validate(arguments)
-    except (ValueError, RecursionError) as error:
+    except RecursionError:
+        return TOO_DEEP
+    except ValueError as error:
         path = ".".join(map(str, getattr(error, "instance_path", ())))
         problem, half = f"{path}{': ' if path else ''}{getattr(error, 'message', error)}", PROBLEM_CHARS_MAX // 2
         # A message quotes the offending value, which may be large, before it names the problem.
@@ -91,10 +96,7 @@ def _answer(schema: str | None, text: str | CompressedText) -> str | bytes:
         return "expected a JSON object in UTF-8"
     if schema is not None:
         return find_problem(schema, whole, may_backtrack=True)
-    try:
-        return digest_arguments(whole)
-    except RecursionError:  # The decoder takes deeper nesting than the encoder.
-        return b""
+    return digest_arguments(whole)
 
 
 def serve() -> None:
