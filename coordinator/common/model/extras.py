@@ -11,7 +11,10 @@ from importlib.util import find_spec
 
 from coordinator.common.model.errors import ConfigError
 
-_WORKER_MODULES = ("ag_ui", "genai_prices", "jsonschema_rs", "markdownify", "mcp_types", "pathspec", "PIL")
+_WORKER_MODULES = (
+    *("ag_ui", "anydoc", "chardet", "genai_prices", "jsonschema_rs"),
+    *("markdownify", "mcp_types", "pathspec", "PIL"),
+)
 EXTRA_MODULES = {
     "worker": _WORKER_MODULES,
     "server": (*_WORKER_MODULES, "apprise", "jinja2", "numpy", "plotly", "watchfiles"),

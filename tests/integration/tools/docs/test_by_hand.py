@@ -16,7 +16,7 @@ from tools.dev.environment import ROOT, source_copy
 
 OTHER_LAYERS_LIBRARIES = {
     *("ag-ui-protocol", "apprise", "beautifulsoup4", "genai-prices", "jinja2", "jsonschema_rs", "markdownify"),
-    *("mcp-types", "numpy", "pathspec", "plotly", "watchfiles"),
+    *("chardet", "firecrawl-anydoc", "mcp-types", "numpy", "pathspec", "plotly", "watchfiles"),
 }
 
 
