@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.errors import ConfigError, InvalidRequest
 from coordinator.common.model.options import DAY_S
 from coordinator.fleet.scaling.autoscaling.simulation.trace import read_trace
 from tools.benchmarks.host.speed import Repeats
@@ -59,7 +59,7 @@ def run_trace(emit: Emit, path: Path) -> None:
     """Compare policies and forecasts on a trace."""
     try:
         trace = read_trace(path)
-    except InvalidRequest as error:
+    except (ConfigError, InvalidRequest) as error:
         sys.exit(f"tools/bench: {error}")
     steps_max = int(TRACE_DAYS_MAX * DAY_S / trace.step_s)
     if len(trace.values) > steps_max:

@@ -26,6 +26,8 @@ from coordinator.fleet.scaling.autoscaling.simulation.model import (
     simulate_policy,
 )
 from coordinator.fleet.scaling.autoscaling.simulation.policies import POLICIES, make_policy
+from coordinator.fleet.scaling.autoscaling.simulation.reading.numbers import DECIMAL_MARKS
+from coordinator.fleet.scaling.autoscaling.simulation.reading.times import TIME_FORMATS
 from coordinator.fleet.scaling.autoscaling.simulation.score import BAND_PERCENT, PolicyScore
 from coordinator.fleet.scaling.autoscaling.simulation.trace import read_trace
 from coordinator.fleet.tasks.model import CLASSES, DEFAULT_PRIORITY, parse_priority
@@ -61,7 +63,10 @@ CHART_FORMATS = (".png", ".svg", ".pdf")
 @click.option(
     "--peak", type=click.FloatRange(0.01, 100_000), help="Scale the load to a peak of so many busy instances."
 )
-@click.option("--column", metavar="NAME", help='The column with the load (default: "value", or the second of two).')
+@click.option("--column", metavar="NAME", help="The column with the load, by name or number.")
+@click.option("--time-column", metavar="NAME", help="The column with the time, by name or number.")
+@click.option("--time-format", type=click.Choice(TIME_FORMATS), help="How to read times such as 03/04/2026 or 46085.5.")
+@click.option("--decimal-mark", type=click.Choice(DECIMAL_MARKS), help="How to read numbers such as 1,234.")
 @click.option("--requests", is_flag=True, help="Treat each row as one request, whatever the columns are.")
 @click.option("--time-ms", is_flag=True, help="Numeric times are milliseconds, such as offsets from the start.")
 @click.option(
@@ -97,6 +102,9 @@ def simulate(
     target: int | None,
     peak: float | None,
     column: str | None,
+    time_column: str | None,
+    time_format: str | None,
+    decimal_mark: str | None,
     requests: bool,
     time_ms: bool,
     priority: str,
@@ -109,9 +117,13 @@ def simulate(
 ) -> None:
     """Compare scaling policies on a recorded load, without a cluster.
 
-    TRACE is a CSV file whose first column is the time, or JSON Lines with a "timestamp" or "time" field. It holds a
-    series of busy slots, as exported by `clusterctl metrics query busy_slots --pool NAME --csv`, or one row per
-    request. For a series in another unit, use --peak.
+    TRACE is CSV or JSON Lines. It holds a series of busy slots, as exported by `clusterctl metrics query busy_slots
+    --pool NAME --csv`, or one row per request. For a series in another unit, use --peak. The CSV exports of
+    spreadsheets, Grafana, CloudWatch and Performance Monitor are read as they are.
+
+    The time is the column named "time", "timestamp" or the like, or else the one with dates. The load is the column
+    named "value" or "load", or else the only other one. The command says which it used. If a file is ambiguous, it
+    stops and names the option to add.
 
     Without --slots the pool is elastic, as it is by default: an instance takes tasks until its cores are busy.
 
@@ -121,12 +133,15 @@ def simulate(
     Examples:
       clusterctl scale simulate load.csv --peak 70 --plot load.png
       clusterctl scale simulate requests.jsonl --service-s 8 --cpu-s 0.1 --cores 2
+      clusterctl scale simulate export.csv --column gpt --time-format day-first
     """
     with requires_extra("server", "the simulation"):
         from coordinator.fleet.scaling.autoscaling.simulation.forecasts import simulate_forecasts
 
     if cores and cpu_s is None:
         raise click.UsageError("--cores needs --cpu-s, which says how many tasks fill them")
+    if time_ms and time_format:
+        raise click.UsageError("give either --time-ms or --time-format")
     cores = cores or 1.0
     if math.isnan(service_s + cores + (cpu_s or 0) + (peak or 0)):
         raise click.UsageError("--peak, --service-s, --cpu-s and --cores must be numbers")
@@ -146,12 +161,24 @@ def simulate(
 
     settings = _find_settings(session, pool) if pool else PoolScalingSettings()
     settings = _override(settings, low=low, high=high, target=target)
-    trace = read_trace(path, column=column or "", is_request_log=requests, service_s=service_s, is_ms=time_ms)
+    trace = read_trace(
+        path,
+        column=column or "",
+        time_column=time_column or "",
+        time_format=time_format or "",
+        decimal_mark=decimal_mark or "",
+        is_request_log=requests,
+        service_s=service_s,
+        is_ms=time_ms,
+    )
     if peak:
         trace = trace.scaled_to(peak * workload.tasks_each)
     peak_instances = trace.peak / workload.tasks_each
     summary = f"{trace.source} over {duration(trace.duration_s)}, peak {peak_instances:,.1f} busy instances"
-    session.say(paragraph(f"{path.name}: {summary}"))
+    # Beside JSON or YAML too, the operator must see what was read.
+    echo(join_lines(paragraph(f"{path.name}: {summary}"), paragraph(trace.columns)), err=session.output != "table")
+    if trace.unit and not peak:
+        echo(f"warning: values in {trace.unit!r} are taken as busy slots; use --peak to scale them", err=True)
     _warn_if_misleading(settings, workload, peak_instances)
 
     forecasts = simulate_forecasts(trace, settings)

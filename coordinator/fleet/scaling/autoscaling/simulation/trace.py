@@ -7,17 +7,23 @@ import math
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
 from pathlib import Path
+from typing import NamedTuple
 
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.options import DAY_S
-from coordinator.fleet.scaling.autoscaling.simulation.trace_file import read_trace_file
+from coordinator.common.runtime.text_files import read_text
+from coordinator.fleet.scaling.autoscaling.simulation.reading.columns import find_load_column, find_time_columns, join
+from coordinator.fleet.scaling.autoscaling.simulation.reading.model import Column, TraceError
+from coordinator.fleet.scaling.autoscaling.simulation.reading.numbers import read_loads
+from coordinator.fleet.scaling.autoscaling.simulation.reading.table import read_table
+from coordinator.fleet.scaling.autoscaling.simulation.reading.times import read_times
 
-DURATION_S_MAX = 366 * DAY_S
 REQUEST_STEP_S = 5.0
-_MILLISECONDS_MIN = 1e11
-"""The smallest timestamp that is read as milliseconds (1973). As seconds, it would be in the year 5138."""
+
+
+class _Sample(NamedTuple):
+    time_s: float
+    value: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +37,10 @@ class Trace:
     """Busy slots that the load needs. NaN marks a gap."""
     source: str = "a time series"
     """A description of the input for display, such as "500 requests of 2 s each"."""
+    columns: str = ""
+    """Sentences for display that say which columns were read, and how."""
+    unit: str = ""
+    """The unit that the file writes after each value, such as "req/s"."""
 
     @property
     def duration_s(self) -> float:
@@ -47,94 +57,97 @@ class Trace:
 
 
 def read_trace(
-    path: Path, *, column: str = "", is_request_log: bool = False, service_s: float = 2.0, is_ms: bool = False
+    path: Path,
+    *,
+    column: str = "",
+    time_column: str = "",
+    time_format: str = "",
+    decimal_mark: str = "",
+    is_request_log: bool = False,
+    service_s: float = 2.0,
+    is_ms: bool = False,
 ) -> Trace:
-    """Read a CSV file whose first column is the time: ISO 8601 (UTC by default), or Unix seconds or milliseconds.
-
-    A file that starts with "{" is JSON Lines. Its time is the field "timestamp" or "time", or else the first field.
+    """Read a trace. The options are needed only where the file is ambiguous.
 
     Args:
-        column: The column with the load. The default is "value", or the second of exactly two columns. A file with
-            neither is a request log, unless its times are evenly spaced.
+        column: The name or number of the column with the load.
+        time_column: The name or number of the column with the time.
+        time_format: One of TIME_FORMATS.
+        decimal_mark: One of DECIMAL_MARKS.
         is_request_log: Count rows as requests, whatever the columns are.
         service_s: How long each request of a log occupies a slot.
         is_ms: Numeric times are milliseconds, however small.
 
     Raises:
-        InvalidRequest: The file is unreadable or malformed. The message names the line.
+        ConfigError: The file cannot be read or decoded.
+        InvalidRequest: It is malformed or ambiguous. The message names the line.
     """
-    header, rows = read_trace_file(path)
-    index = None if is_request_log else _find_column(path, header, column)
-    times: list[float] = []
-    values: list[float] = []
-    for line, row in rows:
-        try:
-            if len(row) != len(header):
-                raise ValueError(f"expected {len(header)} columns, found {len(row)}")
-            time_s = _parse_time(row[0], is_ms)
-            if times and abs(time_s - times[0]) > DURATION_S_MAX:
-                raise ValueError(f"time {row[0]!r} is over a year from the first row; use a shorter trace")
-            if index is not None:
-                if times and time_s <= times[-1]:
-                    raise ValueError(f"time {row[0]!r} does not increase; sort the rows, or use --requests for a log")
-                values.append(_parse_load(row[index]))
-            times.append(time_s)
-        except ValueError as error:
-            raise InvalidRequest(f"{path}:{line}: {error}") from None
-    intervals = [later - earlier for earlier, later in itertools.pairwise(times)]
-    step_s = statistics.median_low(intervals)
-    if index is None:
-        # Requests do not arrive like clockwork, so such a file is a series whose column was not named.
-        is_evenly_spaced = step_s >= 1 and intervals.count(step_s) > 0.9 * len(intervals)
-        if is_evenly_spaced and len(header) > 1 and not is_request_log:
-            raise InvalidRequest(f"{path}:1: choose one of {', '.join(header[1:])} with --column, or use --requests")
-        return _from_requests(times, service_s)
-    if all(map(math.isnan, values)):
-        raise InvalidRequest(f"{path}:{rows[0].line}: column {header[index]!r} has no values")
-    return _from_samples(times, values, step_s=max(1.0, step_s), column=header[index])
-
-
-def _find_column(path: Path, header: list[str], column: str) -> int | None:
-    """Return the index of the column with the load, or None if the file has none."""
-    names = [name.lower() for name in header]
-    wanted = column.lower() or "value"
-    if wanted in names[1:]:
-        return names.index(wanted, 1)
-    if column:
-        raise InvalidRequest(f"{path}:1: there is no load column {column!r}; the columns are {', '.join(header)}")
-    return 1 if len(header) == 2 else None
-
-
-def _parse_time(text: str, is_ms: bool) -> float:
     try:
-        if text.replace(".", "", 1).isdigit():
-            number = float(text)
-            moment = datetime.fromtimestamp(number / 1_000 if is_ms or number >= _MILLISECONDS_MIN else number, UTC)
-        else:
-            moment = datetime.fromisoformat(text)
-    except ValueError, OverflowError, OSError:
-        raise ValueError(f"invalid time {text[:60]!r}; use ISO 8601 or Unix seconds") from None
-    return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
+        table = read_table(read_text(path))
+        time_columns = find_time_columns(table, time_column)
+        time_cells = join(time_columns)
+        times = read_times(time_cells, time_format="milliseconds" if is_ms else time_format, decimal_mark=decimal_mark)
+        time_labels = " and ".join(f"'{each.label}'" for each in time_columns)
+        time_note = f"Time: column {time_labels}, as {times.notation}."
+        load = None
+        if not is_request_log:
+            load = find_load_column(table, column, time_columns=time_columns, times=times.seconds)
+        if load is None:
+            trace = _from_requests(times.seconds, service_s)
+            return replace(trace, columns=f"{time_note} Load: one request for each row.")
+        loads = read_loads(load, decimal_mark)
+        samples = _in_order(time_cells, times.seconds, loads.values)
+    except TraceError as error:
+        raise InvalidRequest(f"{path}:{error}") from None
+    gaps = sum(map(math.isnan, loads.values))
+    source = f"{len(samples) - gaps:,} samples"
+    if gaps:
+        source += f" and {gaps:,} without a value"
+    trace = _from_samples(samples)
+    return replace(trace, source=source, columns=f"{time_note} Load: column '{load.label}'.", unit=loads.unit)
 
 
-def _parse_load(text: str) -> float:
-    try:
-        value = float(text or "nan")
-    except ValueError:
-        value = -1
-    if value < 0 or value > 1e18:
-        raise ValueError(f"invalid load {text[:60]!r}; use a non-negative number, or --requests for a request log")
-    return value
+def _in_order(column: Column, times: Sequence[float], values: Sequence[float]) -> list[_Sample]:
+    """Return the samples with the oldest first. Raises TraceError unless the rows are sorted one way or the other."""
+    is_newest_first = times[-1] < times[0]
+    for row in range(1, len(times)):
+        is_earlier = times[row] < times[row - 1]
+        if times[row] == times[row - 1] or is_earlier != is_newest_first:
+            raise column.error(
+                row,
+                f"time {column.quote(row)} repeats or is out of order; export one sorted series, "
+                "in UTC if the clocks changed, or use --requests for a request log",
+            )
+    return sorted(map(_Sample, times, values, strict=True))
 
 
-def _from_samples(times: Sequence[float], values: Sequence[float], *, step_s: float, column: str) -> Trace:
-    """Put each sample at its nearest step. Steps without one are gaps."""
-    start_s = times[0]
-    steps = round((times[-1] - start_s) / step_s) + 1
-    series = [math.nan] * steps
-    for time_s, value in zip(times, values, strict=True):
-        series[round((time_s - start_s) / step_s)] = value
-    return Trace(start_s, step_s, series, source=f"{len(times):,} samples of {column!r}")
+def _from_samples(samples: Sequence[_Sample]) -> Trace:
+    """Put the samples on regular steps that are short enough for the closest ones.
+
+    A sample lasts until the next. If that one is missing, it lasts for the usual interval, and a gap follows.
+    Where samples share a step, the highest counts, so that no peak is lost.
+    """
+    intervals = [later.time_s - earlier.time_s for earlier, later in itertools.pairwise(samples)]
+    usual_s = statistics.median_low(intervals)
+    step_s = usual_s
+    if min(intervals) <= usual_s / 2:
+        # One stray sample must not make the steps shorter than those of the simulation.
+        step_s = max(min(intervals), min(usual_s, REQUEST_STEP_S))
+    step_s = max(1.0, round(step_s * 2) / 2)  # Half seconds are exact, and hide the jitter of a sampler.
+
+    start_s = samples[0].time_s
+    intervals.append(intervals[-1])
+    series: list[float] = []
+    for sample, interval_s in zip(samples, intervals, strict=True):
+        offset_s = sample.time_s - start_s
+        lasts_s = interval_s if interval_s <= 1.5 * usual_s else usual_s
+        first = round(offset_s / step_s)
+        end = max(first + 1, round((offset_s + lasts_s) / step_s))
+        series += [math.nan] * (end - len(series))
+        for step in range(first, end):
+            if math.isnan(series[step]) or sample.value > series[step]:
+                series[step] = sample.value
+    return Trace(start_s, step_s, series)
 
 
 def _from_requests(times: Sequence[float], service_s: float) -> Trace:

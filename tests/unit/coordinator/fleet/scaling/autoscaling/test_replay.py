@@ -63,7 +63,7 @@ def test_a_request_log_keeps_its_work(path: Path) -> None:
         ('{"time": 0}\n{"user": "ann"}', "2: invalid time ''"),
         ("t,v\n0,1\n60\n", "3: expected 2 columns"),
         ('t,v\n0,1\n60,"2', "3: invalid CSV"),
-        ("t,v\n60,1\n0,1\n", "3: time '0' does not increase"),
+        ("t,v\n60,1\n0,1\n120,1\n", "3: time '0' repeats or is out of order"),
         ("t,v\n0,1\n1700000000,1\n", "3: time '1700000000' is over a year"),
         ("t,v\n0,\n60,\n", "2: column 'v' has no values"),
         ("t,gpt,tts\n0,1,2\n60,1,2\n", "1: choose one of gpt, tts"),
