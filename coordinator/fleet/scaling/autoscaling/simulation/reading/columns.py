@@ -142,8 +142,9 @@ def _refuse_several_series(others: Sequence[Column]) -> None:
     for column in others:
         if not names.is_series(column.name) or has_quantities(column):
             continue
+        first = column.first
         for row, cell in enumerate(column.cells):
-            if cell and cell != column.first:
+            if cell and not names.is_same(cell, first):
                 raise column.error(
                     row,
                     f"column '{column.name}' starts a second series, {column.quote(row)}; "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import unicodedata
 
 from coordinator.common.model.options import DAY_S
 
@@ -68,10 +69,14 @@ def describes_request(name: str) -> bool:
     return _stem(name) in _REQUEST_NAMES
 
 
+def is_same(name: str, other: str) -> bool:
+    return name == other or _words(name) == _words(other)
+
+
 def _stem(name: str) -> str:
     return "".join(word for word in _words(name) if word not in _QUALIFIERS)
 
 
 def _words(name: str) -> list[str]:
-    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name)
+    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", unicodedata.normalize("NFKC", name))
     return re.findall(r"[^\W_]+", spaced.lower())

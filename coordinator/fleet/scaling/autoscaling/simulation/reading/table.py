@@ -57,16 +57,7 @@ def _read_json_lines(lines: Sequence[str]) -> Table:
     for number, line in enumerate(lines, 1):
         if not line.strip():
             continue
-        try:
-            record = decoder.decode(line)
-        except ValueError, RecursionError:
-            record = None
-        if not record or not isinstance(record, dict):
-            remedy = "write one object with a time on each line, and nothing else"
-            if line.lstrip().startswith("["):
-                remedy += " (`jq -c '.[]'` converts an array)"
-            raise TraceError(number, f"invalid JSON Lines {line.strip()[:60]!r}; {remedy}")
-        records[number] = record
+        records[number] = _parse_record(decoder, line, number)
     if len(records) < 2:
         raise TraceError(len(lines) + 1, _TOO_SHORT)
 
@@ -77,6 +68,21 @@ def _read_json_lines(lines: Sequence[str]) -> Table:
         cells = [_json_cell(record.get(name)) for record in records.values()]
         columns.append(Column(position, name.strip(), cells, numbers))
     return Table(numbers[0], columns)
+
+
+def _parse_record(decoder: json.JSONDecoder, line: str, number: int) -> dict[str, object]:
+    remedy = "write one object with a time on each line, and nothing else"
+    if line.lstrip().startswith("["):
+        raise TraceError(number, f"invalid JSON Lines: an array; {remedy} (`jq -c '.[]'` converts an array)")
+    try:
+        record = decoder.decode(line)
+    except json.JSONDecodeError as error:
+        raise TraceError(number, f"invalid JSON Lines at character {error.pos + 1}: {error.msg}; {remedy}") from None
+    except RecursionError:
+        raise TraceError(number, "invalid JSON Lines: nested too deeply; delete the nested fields") from None
+    if not record or not isinstance(record, dict):
+        raise TraceError(number, f"invalid JSON Lines {line.strip()[:60]!r}; {remedy}")
+    return record
 
 
 def _json_cell(value: object) -> str:

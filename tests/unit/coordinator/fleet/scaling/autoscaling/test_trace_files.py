@@ -41,6 +41,7 @@ SAME_LOAD = {
     "load first": rows("gpt,Time Stamp", "{1},{0}"),
     "load first, no header": rows("", "{1},{0}"),
     "a label": rows("timestamp,gpt,Remarks", "{},{},checked"),
+    "one pool, typed": "time,value,pool\n{},10,café\n{},1500,cafe\u0301\n{},10,CAFÉ".format(*HOURS),
     "a numeric name": rows("Time,200"),
     "German": rows("Datum;Uhrzeit;Last", "14.03.2026;{};{}", ["0:00", "1:00", "2:00"], ["10,0", "1.500,0", "10"]),
     "date and time": rows("date,time,value", "2026-03-14,{},{}", ["00:00", "01:00", "02:00"]),
@@ -135,6 +136,7 @@ REFUSED = {
     "an unquoted comma": (rows("time,value", loads=["1", "1,5", "1"]), "3: expected 2 columns.*quote"),
     "two series": (rows("Series;Time;Value", "s{2};{0};{1}"), "3: .*second series, 's1'"),
     "a repeated hour": (rows("time,value", times=[*HOURS[:2], HOURS[1]]), "4: .*in UTC if the clocks changed"),
+    "a comma in JSON": ('{"time": 0}\n{"time": 5,}', "2: .*trailing comma"),
     "a JSON array": ('[\n{"time": 0},\n{"time": 5}\n]', "1: .*converts an array"),
 }
 
