@@ -260,7 +260,9 @@ class Runner:
                     if verdict:
                         text = verdict.apply(text)
                 if handler.definition.chat and ";base64," in text:  # Every way to the model starts from this text.
-                    converter = ChatMessages(runtime, replay, self._resources)
+                    converter = ChatMessages(
+                        runtime, replay, self._resources, cluster_version=invocation.cluster_version
+                    )
                     text = await with_converted_parts(text, converter.inline_part)
                 try:
                     arguments = handler.bind(context, await decode(text, invocation.user))

@@ -8,6 +8,7 @@ import re
 from collections.abc import Sequence
 from functools import partial
 from itertools import zip_longest
+from pathlib import PurePath
 from typing import Any, TypeAlias
 
 from coordinator.api import records
@@ -22,9 +23,10 @@ from worker_agent.common.conversation.sizes import TEXT_FILE_CHARS_MAX, is_text_
 from worker_agent.common.conversation.valid_calls import repair_calls
 from worker_agent.common.protocol.requests import Runtime
 from worker_agent.runtime.history import ThreadHistory
-from worker_agent.runtime.llm.conversion import Conversions, Outcome, decode_unicode
-from worker_agent.runtime.llm.documents import WORD_TYPE, DocumentTexts
+from worker_agent.runtime.llm.conversion import Conversions, Outcome
+from worker_agent.runtime.llm.documents import EXCEL_TYPE, MAIL_TYPE, WORD_TYPE, DocumentTexts
 from worker_agent.runtime.llm.messages import shortened
+from worker_agent.runtime.parsing.charsets import decode, decode_unicode
 from worker_agent.runtime.replay.calls import Replay
 from worker_agent.runtime.replay.entries.identity import digest
 from worker_agent.runtime.resources import Resources
@@ -46,6 +48,13 @@ _UNCERTAIN_TYPES = ("application/octet-stream", "application/vnd.ms-excel")
 
 Browsers on Windows declare a HEIC photo as the first, and a CSV file as the second.
 """
+_DOCUMENT_TYPES = {".docx": WORD_TYPE, ".xlsx": EXCEL_TYPE, ".eml": MAIL_TYPE}
+"""The types that a model always gets as extracted text, by the ending of a file's name."""
+_XML_OR_YAML = re.compile(r"application/(x-|.+\+)?(xml|yaml)")
+_MARKED_UTF_32 = "UTF-32"
+"""The detector gives this only for a byte order mark, so it is no guess. Browsers do not know that mark."""
+_RECORDED_UNICODE = ""
+"""What a journal has in place of an encoding, if a damaged text is read by its byte order mark, or as UTF-8."""
 _TEXT_BYTES_MAX = 4 * (TEXT_FILE_CHARS_MAX + 2)
 """The maximum number of bytes of a text attachment that are decoded.
 
@@ -61,7 +70,9 @@ A character takes up to four bytes, and file systems allow 255 bytes.
 class ChatMessages:
     """Converts thread histories and attachments to chat messages for a model, for one attempt."""
 
-    def __init__(self, runtime: Runtime, replay: Replay, resources: Resources) -> None:
+    def __init__(self, runtime: Runtime, replay: Replay, resources: Resources, *, cluster_version: int) -> None:
+        """`cluster_version` is that at which the task was accepted. Its recorded model calls need the same prompt."""
+        self._cluster_version = cluster_version
         self._replay = replay
         self._runtime = runtime
         self._resources = resources
@@ -117,10 +128,10 @@ class ChatMessages:
 
         This implements `Thread.content_part`.
         """
-        kind = attachment.media_type.lower()
+        kind = self._kind_of(attachment)
         if attachment.url:
             return _image_part(attachment.url) if kind.startswith("image/") else name_part(attachment)
-        is_document = kind in (PDF_TYPE, WORD_TYPE)
+        is_document = kind == PDF_TYPE or kind in _DOCUMENT_TYPES.values()
         if not (is_document or is_text_file(kind) or kind.startswith("image/") or kind in _UNCERTAIN_TYPES):
             return _text_part(attachment, UNREADABLE)
         try:
@@ -136,12 +147,20 @@ class ChatMessages:
             file = {"filename": attachment.filename or UNNAMED_PDF, "file_data": _data_url(kind, content)}
             return {"type": "file", "file": file}
         if is_document:
-            return _text_part(attachment, await self._recorded_text(attachment, content))
-        return await self._converted_part(attachment, content)
+            return _text_part(attachment, await self._recorded_text(attachment, content, kind))
+        return await self._converted_part(attachment, content, kind)
 
-    async def _converted_part(self, attachment: AnyAttachment, content: bytes) -> Json:
-        """Convert a file to an image part or a text part of a message. One of `_UNCERTAIN_TYPES` is tried as both."""
+    def _kind_of(self, attachment: AnyAttachment) -> str:
+        """Return the media type as which a file is read, or "" if it is not."""
         kind = attachment.media_type.lower()
+        if self._cluster_version < 3:
+            return "" if kind in (EXCEL_TYPE, MAIL_TYPE) else kind
+        if kind in _UNCERTAIN_TYPES:
+            return _DOCUMENT_TYPES.get(PurePath(attachment.filename).suffix.lower(), kind)
+        return "text/plain" if _XML_OR_YAML.fullmatch(kind) else kind
+
+    async def _converted_part(self, attachment: AnyAttachment, content: bytes, kind: str) -> Json:
+        """Convert a file to an image part or a text part of a message. One of `_UNCERTAIN_TYPES` is tried as both."""
         if not is_text_file(kind):
             url = await self._recorded_image_url(content, kind, identity=attachment.reference)
             if url:
@@ -203,23 +222,34 @@ class ChatMessages:
 
     async def _decoded_text(self, attachment: AnyAttachment, content: bytes) -> str:
         """Return a file's text, or a note that it has none."""
-        text = decode_unicode(content)
+        text = decode_unicode(content, is_cut=len(content) == _TEXT_BYTES_MAX)
         if text is not None:
             return _within_limit(text)
-        detect = partial(self._resources.get(Conversions).likely_encoding, content)
+        # Version 0.2.0 recorded the encoding of every file that it did not read as Unicode.
+        was_unicode = self._cluster_version < 3 and self._replay.order.is_replaying
+
+        async def detect() -> str | None:
+            encoding = await self._resources.get(Conversions).likely_encoding(content)
+            is_unicode = encoding == "utf-8" or (was_unicode and encoding != _MARKED_UTF_32)
+            return _RECORDED_UNICODE if is_unicode else encoding
+
         encoding = await self._replay.read("the encoding of a file", detect, attachment.reference)
         if encoding is None:
             return UNREADABLE
+        if encoding == _RECORDED_UNICODE:
+            return _within_limit(decode(content, "utf-8"))
+        text = _within_limit(content.decode(encoding, errors="replace"))
+        if encoding == _MARKED_UTF_32:
+            return text
         note = f"[Its encoding seems to be {encoding}. If letters look wrong, tell the user, and ask for UTF-8.]"
-        text = content.decode(encoding, errors="replace")
-        return f"{note}\n{_within_limit(text)}"
+        return f"{note}\n{text}"
 
-    async def _recorded_text(self, attachment: AnyAttachment, content: bytes) -> str:
+    async def _recorded_text(self, attachment: AnyAttachment, content: bytes, kind: str) -> str:
         """Extract a document's text, and record it in the journal.
 
         Otherwise another version of the parser, or a busier machine, could change the text in a replay.
         """
-        extract = partial(self._resources.get(DocumentTexts).text_of, content, attachment.media_type.lower())
+        extract = partial(self._resources.get(DocumentTexts).text_of, content, kind)
         return await self._replay.read("the text of a document", extract, attachment.reference) or ""
 
     async def _tool_files(self, event: ThreadEvent, *, pdf_as_text: bool) -> list[Json]:

@@ -363,7 +363,9 @@ class Thread:
         self._invocation = threads._invocation
         self._is_own = thread_id == self._invocation.thread
         self._meter = threads._meter
-        self._messages = ChatMessages(self._runtime, self._replay, self._meter.resources)
+        self._messages = ChatMessages(
+            self._runtime, self._replay, self._meter.resources, cluster_version=self._invocation.cluster_version
+        )
         self._last_prompt: dict[str, Any] | None = None
         """The last message in the user's role that `history` has returned."""
         self._turns: Sequence[Turn] = ()
@@ -382,7 +384,7 @@ class Thread:
         """Return the conversation as messages for `ctx.llm.chat` or another client, ending with this turn's.
 
         A long one begins with its latest summary. What was edited away or refused is left out, and so are messages that
-        still wait for their turn. The latest 20 MiB of images, PDFs, Word and text files are included.
+        still wait for their turn. The latest 20 MiB of images, documents and text files are included.
 
         Args:
             pdf_as_text: Give the text of each PDF in place of the document. `ctx.llm` does that itself where needed.

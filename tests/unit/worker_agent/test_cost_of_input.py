@@ -88,8 +88,9 @@ CONFINED = {
     # In a process with limits, where users take turns.
     "a mail's MIME, charsets and HTML": "integration/worker_agent/channels/test_parsers.py",
     "a mail's DKIM signature": "integration/worker_agent/channels/test_email.py",
+    "a Word file, an Excel file or a saved mail": "integration/worker_agent/sdk/llm/test_attachments.py",
     "an image, or the encoding of a text": "integration/worker_agent/sdk/llm/test_attachments.py",
-    "a PDF or a Word file": "integration/worker_agent/sdk/llm/test_long_threads.py",
+    "a PDF": "integration/worker_agent/sdk/llm/test_long_threads.py",
     "a task's arguments, against their schema and for their digest": "integration/trust/test_hostile_load.py",
     "the estimate that sends arguments to that process": "property/test_argument_cost.py",
     # In another process, which has only one user's work.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import codecs
 import os
 import socket
 from collections.abc import Callable, Collection
@@ -16,6 +15,7 @@ from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Unreachable
 from coordinator.windows.broker.client import Broker, BrokerFailed
 from worker_agent.runtime.metering.prompts import cut
+from worker_agent.runtime.parsing.charsets import decode
 from worker_agent.sdk.adapter import Adapter
 from worker_agent.sdk.context import Context, current_context
 
@@ -133,5 +133,5 @@ async def _call[T](request: Callable[[], T]) -> T:
 
 
 def _as_text(data: bytes) -> str:
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # As Windows PowerShell writes files.
-    return cut(data.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace"), OUTPUT_CHARS_MAX)
+    """Windows PowerShell writes UTF-16, with a byte order mark."""
+    return cut(decode(data, "utf-8"), OUTPUT_CHARS_MAX)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import codecs
 import enum
 import hashlib
 import logging
@@ -26,13 +25,6 @@ IMAGE_BYTES_MAX = 3_750_000
 CACHED_BYTES_MAX = 32 << 20
 
 _ENTRY_BYTES = 500
-_ENCODINGS_BY_MARK = {
-    codecs.BOM_UTF8: "utf-8-sig",
-    codecs.BOM_UTF32_LE: "utf-32",  # It begins with the mark of UTF-16.
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
 _log = logging.getLogger("task")
 
 
@@ -88,20 +80,6 @@ class Conversions:
         return result
 
 
-def decode_unicode(content: bytes) -> str | None:
-    """Return a text that is in UTF-8 or has a byte order mark, and None for anything else."""
-    for mark, encoding in _ENCODINGS_BY_MARK.items():
-        if content.startswith(mark):
-            return content.decode(encoding, errors="replace")
-    if b"\0" in content:
-        return None
-    valid = content.decode(errors="ignore")
-    invalid_bytes = len(content) - len(valid.encode())
-    multibyte_chars = len(valid) - len(valid.encode("ascii", errors="ignore"))
-    # UTF-8 may have been cut inside a character. In another encoding, most of what is not ASCII is invalid.
-    return content.decode(errors="replace") if invalid_bytes <= multibyte_chars // 2 else None
-
-
 def _convert_image(content: bytes, media_type: str) -> Conversion:
     if find_spec("PIL") is None:  # Only in AppTester, because a worker has it.
         if media_type in IMAGE_TYPES and len(content) <= IMAGE_BYTES_MAX:
@@ -120,8 +98,8 @@ def _convert_image(content: bytes, media_type: str) -> Conversion:
 
 
 def _detect_encoding(content: bytes) -> Conversion:
-    if find_spec("chardet") is None:
-        _log.warning("a file that is not in UTF-8 is left out, because chardet is missing; %s", install_advice("llm"))
+    if find_spec("chardet") is None:  # Only in AppTester, because a worker has it.
+        _log.warning("a text that is not UTF-8 is left out, because chardet is missing; %s", install_advice("worker"))
         return Conversion(Outcome.UNREADABLE)
     output = run_program("encoding_program", content, [])
     if output.was_interrupted:

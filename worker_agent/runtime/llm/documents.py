@@ -1,4 +1,4 @@
-"""Extract the text of a Word file, or of a PDF for a model that takes no documents."""
+"""Extract the text of a Word file, an Excel file or a saved mail, or of a PDF for a model that takes no documents."""
 
 from __future__ import annotations
 
@@ -17,19 +17,21 @@ from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.parsing.process import Output, in_turn, run_program
 
 WORD_TYPE = "application/vnd.openxmlformats-officedocument.wordprocessingml.document"
+EXCEL_TYPE = "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet"
+MAIL_TYPE = "message/rfc822"
 CACHED_CHARS_MAX = 8 << 20
 CACHED_S = 3600
 """How long the result of reading or converting a file is cached. Every turn sends its history's files again."""
 
-NO_TEXT = "[This document has no text that can be read. It may be scanned, encrypted or damaged.]"
+NO_TEXT = "[This document has no text that can be read. It may be scanned, encrypted, damaged or too large.]"
 NO_READER = "[The text of this PDF is left out, because this assistant is not set up to read PDFs.]"
 REST_LEFT_OUT = "[The rest of this document is left out, because it is too long or cannot be read.]"
-_PROGRAMS = {PDF_TYPE: "pdf_program", WORD_TYPE: "word_program"}
+_PROGRAMS = {PDF_TYPE: "pdf_program", WORD_TYPE: "word_program", EXCEL_TYPE: "excel_program", MAIL_TYPE: "eml_program"}
 _log = logging.getLogger("task")
 
 
 class DocumentTexts:
-    """Extracts and caches the text of PDF and Word files for one handler process."""
+    """Extracts and caches the text of documents for one handler process."""
 
     def __init__(self, settings: SdkSettings) -> None:
         self._texts: TTLCache[bytes, str] = TTLCache(CACHED_CHARS_MAX, CACHED_S, getsizeof=len)
@@ -47,6 +49,9 @@ class DocumentTexts:
             # An error would fail every later turn of the thread too.
             _log.warning("the text of a PDF is left out, because pypdf is missing; %s", install_advice("llm"))
             return NO_READER
+        if media_type in (WORD_TYPE, EXCEL_TYPE) and find_spec("anydoc") is None:  # Only in AppTester.
+            _log.warning("the text of a file is left out, because anydoc is missing; %s", install_advice("worker"))
+            return NO_TEXT
         extract = partial(run_program, _PROGRAMS[media_type], document, [str(TEXT_FILE_CHARS_MAX)])
         output = await asyncio.wrap_future(in_turn(extract, user=user))
         text = _text_with_note(output)

@@ -2,29 +2,19 @@
 
 from __future__ import annotations
 
-import re
 import sys
 
 import chardet
 
-USUAL_ENCODING = "Windows-1252"
-USUAL_BONUS = 0.015
-"""Is added to its confidence. A few accents fit several encodings equally well, and this one is the most common."""
-_WORD = re.compile(rb"[\x40-\xff]+")
+_EXAMINED_BYTES_MAX = 1 << 20
 
 
 def likely_encoding(content: bytes) -> str | None:
     """Choose among the encodings that are still in use."""
-    if b"\0" not in content:  # It is not UTF-16. A table's numbers would drown the words that tell encodings apart.
-        content = b" ".join(word for word in _WORD.findall(content) if not word.isascii())
-    candidates = chardet.detect_all(
-        content, ignore_threshold=True, encoding_era=chardet.EncodingEra.MODERN_WEB, prefer_superset=True
-    )
-    best = candidates[0]
-    for each in candidates:
-        if each["encoding"] == USUAL_ENCODING and each["confidence"] + USUAL_BONUS >= best["confidence"]:
-            return USUAL_ENCODING
-    return best["encoding"]
+    era = chardet.EncodingEra.MODERN_WEB
+    if content.startswith(b"<"):  # XML and HTML declare their encoding, which chardet heeds only if it is a candidate.
+        era |= chardet.EncodingEra.LEGACY_ISO
+    return chardet.detect(content, encoding_era=era, max_bytes=_EXAMINED_BYTES_MAX, prefer_superset=True)["encoding"]
 
 
 if __name__ == "__main__":

@@ -6,7 +6,6 @@ Each line is a JSON object with some fields of `Mail`, so that the headers are o
 from __future__ import annotations
 
 import base64
-import codecs
 import json
 import re
 import sys
@@ -16,26 +15,16 @@ from email.message import Message
 from email.parser import BytesParser
 from typing import Any, cast
 
-import webencodings  # type: ignore[import-untyped]
+from worker_agent.runtime.parsing.charsets import codec_of, decode_declared, decode_unicode
 
 TEXT_CHARS_MAX = 1_000_000
 ATTACHMENTS_MAX = 1_000
 DEPTH_MAX = 50
 HEADER_CHARS_MAX = 4_000
+RECURSION_MAX = 10_000
+"""The HTML of a long conversation nests each mail in the next."""
 _MESSAGE_ID = re.compile(r"<[!-;=?-~]{1,900}>")
 _ATTACHED_MAIL_HEADING = "---------- Forwarded message ----------"
-_PYTHON_CODECS = ("idna", "punycode", "raw-unicode-escape", "unicode-escape")
-"""Python decodes these, but they are not charsets. The first two take quadratic time."""
-_WIDER_CODECS = {
-    "gbk": "gb18030",
-    "iso-2022-jp": "iso2022_jp_ext",
-    "euc-kr": "cp949",
-    "shift_jis": "cp932",
-    "big5": "big5hkscs",
-}
-"""Python's codecs of these names lack characters that a browser reads. webencodings 0.6 maps only the last three."""
-_NOT_FOR_MAIL = ("replacement", "x-user-defined", "utf-16le")
-"""What browsers make of labels that mean more in a mail: ISO-2022-KR is text, and UTF-16 may have either byte order."""
 _ENCODED_WORD_CHARSET = re.compile(r"(?<==\?)[^?\s*]++(?=(?:\*[\w-]++)?\?[bBqQ]\?)")
 
 
@@ -44,7 +33,7 @@ class _BoundedHeaders(policy.Compat32):
 
     def header_fetch_parse(self, name: str, value: str) -> str:
         raw = value[:HEADER_CHARS_MAX].encode(errors="surrogateescape")
-        return " ".join(raw.decode(errors="replace").split())
+        return " ".join(raw.decode(errors="surrogateescape").split())  # `decode_header` needs the bytes.
 
 
 class _Part(Message):
@@ -59,11 +48,15 @@ class _Part(Message):
         super().attach(payload)
 
 
+def read_headers(raw: bytes) -> Message:
+    """Parse only a mail's headers."""
+    head, _, _ = raw.partition(b"\r\n\r\n")
+    return BytesParser(_Part, policy=_BoundedHeaders()).parsebytes(head, headersonly=True)
+
+
 def read_fields(raw: bytes, *, prefers_html: bool) -> Iterator[dict[str, Any]]:
     """Yield a mail's fields. Raises an exception of any type if they are not all of the mail."""
-    parser = BytesParser(_Part, policy=_BoundedHeaders())
-    head, _, _ = raw.partition(b"\r\n\r\n")
-    headers = parser.parsebytes(head, headersonly=True)
+    headers = read_headers(raw)
     earlier_ids = headers["References"] or headers["In-Reply-To"]
     yield {
         "is_automatic": _is_automatic(headers),
@@ -72,9 +65,9 @@ def read_fields(raw: bytes, *, prefers_html: bool) -> Iterator[dict[str, Any]]:
         "date": headers.get("Date", ""),
         "references": _MESSAGE_ID.findall(f"{earlier_ids} {headers['Message-ID']}"),
     }
-    yield {"subject": _decode_header(headers.get("Subject", ""))}
+    yield {"subject": decode_header(headers.get("Subject", ""), headers.get_content_charset(""))}
 
-    message = parser.parsebytes(raw)
+    message = BytesParser(_Part, policy=_BoundedHeaders()).parsebytes(raw)
     files = [part for part in message.walk() if not part.is_multipart() and not _is_text(part)]
     yield {"attachments": [_file_fields(part) for part in files[:ATTACHMENTS_MAX]]}
     text = _text_of(message, prefers_html=prefers_html).strip()
@@ -86,7 +79,7 @@ def read_fields(raw: bytes, *, prefers_html: bool) -> Iterator[dict[str, Any]]:
 def _text_of(part: Message, *, prefers_html: bool) -> str:
     media_type = part.get_content_type()
     if _is_text(part):
-        text = _decode_text(part, _content_of(part))
+        text = _decode_text(_content_of(part), part.get_content_charset(""))
         if media_type == "text/plain":
             return text
         from worker_agent.runtime.parsing.html_text import html_to_text  # It takes as long as all the rest.
@@ -119,7 +112,16 @@ def _content_of(part: Message) -> bytes:
 def _file_fields(part: Message) -> tuple[str, str, str]:
     """Return the fields of a `MailFile`."""
     content = base64.b64encode(_content_of(part)).decode()
-    return content, part.get_content_type(), _decode_header(part.get_filename(""))
+    return content, part.get_content_type(), _filename_of(part)
+
+
+def _filename_of(part: Message) -> str:
+    """`Message.get_filename` would take the label of RFC 2231 for the name of a Python codec."""
+    name = part.get_param("filename", header="Content-Disposition") or part.get_param("name") or ""
+    if isinstance(name, tuple):
+        label, _language, escaped = name
+        name = _decode_text(escaped.encode("latin-1", errors="replace"), label or "")
+    return decode_header(name, part.get_content_charset(""))
 
 
 def _is_automatic(message: Message) -> bool:
@@ -132,34 +134,26 @@ def _is_automatic(message: Message) -> bool:
     )
 
 
-def _codec_of(label: str) -> str:
-    """Return Python's codec for a charset. Mail programs use labels as browsers do, where "gb2312" means a superset."""
-    try:
-        encoding = webencodings.lookup(label)
-        if encoding and encoding.name not in _NOT_FOR_MAIL:
-            label = _WIDER_CODECS.get(encoding.name, encoding.codec_info.name)
-        codec = codecs.lookup(label).name
-    except LookupError, ValueError:  # Real mail has charsets such as "unknown-8bit".
-        return "utf-8"
-    return "utf-8" if codec in _PYTHON_CODECS else codec
-
-
-def _decode_header(value: str) -> str:
-    relabelled = _ENCODED_WORD_CHARSET.sub(lambda label: _codec_of(label[0]), value)
+def decode_header(value: str, body_label: str) -> str:
+    """Decode a header's encoded words, and its raw bytes. Those are UTF-8, or else probably in the body's charset."""
+    raw = value.encode(errors="surrogateescape")
+    text = decode_unicode(raw) or _decode_text(raw, body_label)
+    relabelled = _ENCODED_WORD_CHARSET.sub(lambda label: codec_of(label[0]) or "utf-8", text)
     return " ".join(policy.default.header_factory("Subject", relabelled).split())
 
 
-def _decode_text(part: Message, data: bytes) -> str:
-    try:
-        text = data.decode(_codec_of(part.get_content_charset("utf-8")), "replace")
-    except LookupError, ValueError:  # Some codecs, such as "hex", do not yield text.
-        text = data.decode(errors="replace")
+def _decode_text(data: bytes, label: str) -> str:
+    text = decode_declared(data, label)
+    if text is None:
+        from worker_agent.runtime.parsing.encoding_program import likely_encoding  # Few mails need its models.
+
+        text = data.decode(likely_encoding(data) or "utf-8", errors="replace")
     return text.encode(errors="replace").decode().replace("\r\n", "\n")  # UTF-7 can yield lone surrogates.
 
 
 def main(preferred: str) -> None:
     """Print the fields."""
-    sys.setrecursionlimit(10_000)  # The HTML of a long conversation nests each mail in the next.
+    sys.setrecursionlimit(RECURSION_MAX)
     for fields in read_fields(sys.stdin.buffer.read(), prefers_html=preferred == "html"):
         line = json.dumps(fields, ensure_ascii=False) + "\n"
         sys.stdout.buffer.write(line.encode(errors="replace"))

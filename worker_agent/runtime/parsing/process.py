@@ -31,7 +31,7 @@ PROCESSES_MAX = 2
 _KILLED = (-9, -15)
 """The statuses after SIGKILL and SIGTERM. A crash or the limit on CPU time sends another signal."""
 _INHERITED = ("SYSTEMROOT", "LD_LIBRARY_PATH", "PYTHONPYCACHEPREFIX", "PYTHONDONTWRITEBYTECODE", BYTECODE_VARIABLE)
-_PACKAGES = ("worker_agent", "PIL", "chardet", "dkim", "markdownify", "pillow_heif", "pypdf", "webencodings")
+_PACKAGES = ("worker_agent", "PIL", "anydoc", "chardet", "dkim", "markdownify", "pillow_heif", "pypdf", "webencodings")
 """What the programs import. This process may have found them outside of the interpreter's own path."""
 _turns = UserTurns(PROCESSES_MAX)
 

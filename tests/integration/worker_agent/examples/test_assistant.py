@@ -1,7 +1,6 @@
 """The example assistant with its loops, in virtual time, on a model that checks its input."""
 
 import asyncio
-import io
 import os
 import re
 import subprocess
@@ -14,7 +13,6 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from shutil import copytree
 from typing import Any
-from zipfile import ZipFile
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -26,6 +24,7 @@ from coordinator.common.config.sdk import BrowserSettings, LlmSettings, Workspac
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.features.cron.codec import declared_job
+from tests.support import office
 from tests.support.cluster import unique_name
 from tests.support.images import PNG
 from tests.support.servers.mail import MailServers, running_mail_servers
@@ -443,19 +442,16 @@ async def test_a_conversation_outlasts_a_new_key(model: str, monkeypatch: pytest
 
 @full
 async def test_attached_documents_are_read(assistant: Assistant) -> None:
-    cells = "".join(f"<w:tc><w:p><w:r><w:t>{each}</w:t></w:r></w:p></w:tc>" for each in ("Rent", "900"))
-    body = f"<w:p><w:r><w:t>Lea</w:t></w:r><w:r><w:t>se</w:t></w:r></w:p><w:tbl><w:tr>{cells}</w:tr></w:tbl>"
-    word = io.BytesIO()
-    with ZipFile(word, "w") as archive:
-        archive.writestr("word/document.xml", f'<w:document xmlns:w="urn:w"><w:body>{body}</w:body></w:document>')
+    cells = "".join(f"<w:tc>{office.paragraph(each)}</w:tc>" for each in ("Rent", "900"))
+    word = office.word_file(f"{office.paragraph('Lease')}<w:tbl><w:tr>{cells}</w:tr></w:tbl>")
     files = [
-        File(word.getvalue(), WORD_TYPE, "lease.docx"),
+        File(word, WORD_TYPE, "lease.docx"),
         File(b"not an archive", WORD_TYPE, "broken.docx"),
         File(b"Buy milk.", "text/plain", "list.txt"),
     ]
     await assistant.say("Read these.", attachments=files)
     request = await assistant.say("And now?")
-    for text in "Lease\nRent | 900 |", "no text that can be read", "Buy milk.":
+    for text in "| Rent | 900 |", "no text that can be read", "Buy milk.":
         assert roles_with(text, request) == {"user"}
 
 
@@ -769,6 +765,28 @@ async def test_pages_and_feeds_are_read_and_watched(chromium_binary: Path) -> No
         await assistant.advance(HOUR_S)
         assert sorted(assistant.told("New at")) == [f"New at {url}: 'Fresh'" for url in (page, feed)]
         assert list(assistant.state["ann"]["report_failures"]) or assistant.told(f"I cannot read {private}")
+
+
+@full
+async def test_a_feed_is_read_in_its_own_encoding(chromium_binary: Path) -> None:
+    """The response's label tells it, or else the declaration in the XML."""
+    titles = ["Old"]
+
+    async def serve(request: web.BaseRequest) -> web.Response:
+        feed = f"<rss><item><title>{titles[-1]}</title></item></rss>".encode("cp1251")
+        if request.path == "/label":
+            return web.Response(body=feed, content_type="text/xml", charset="x-cp1251")
+        return web.Response(body=b'<?xml version="1.0" encoding="windows-1251"?>' + feed, content_type="text/xml")
+
+    browser = BrowserSettings(executable=str(chromium_binary), sandbox=False, allowed_hosts=("127.0.0.1",))
+    async with RawTestServer(serve) as server, running(browser=browser) as assistant:
+        urls = [str(server.make_url(path)) for path in ("/declaration", "/label")]
+        calls = [call("watch", url=url, is_feed=True) for url in urls]
+        await assistant.use_approved(*calls, text=f"Watch {server.make_url('/')}")
+        await assistant.advance(HOUR_S / 2)
+        titles.append("Да")
+        await assistant.advance(HOUR_S)
+        assert sorted(assistant.told("New at")) == [f"New at {url}: 'Да'" for url in urls]
 
 
 @full

@@ -270,6 +270,38 @@ def test_a_charset_label_means_what_it_does_in_a_browser(label: str, codec: str,
     assert (mail.subject, mail.text) == (text, text)
 
 
+@pytest.mark.parametrize(
+    ("label", "codec", "text"),
+    [
+        ("", "cp1252", "Grüße"),
+        ("", "utf-8", "Grüße"),
+        ("", "cp1251", "Встреча переносится на пятницу"),
+        ("unknown-8bit", "cp932", "会議は金曜日に変更になりました"),
+        ("", "iso2022_jp", "会議は金曜日です"),
+        ("us-ascii", "utf-8", "It\u2019s €5"),
+        ("us-ascii", "cp1252", "It\u2019s €5"),
+        ("koi8-r", "koi8-r", "Да"),
+    ],
+)
+def test_raw_bytes_are_read_in_the_body_and_the_subject(label: str, codec: str, text: str) -> None:
+    """A header takes the body's label, and without a usable label the encoding is detected."""
+    parameter = f"; charset={label}" if label else ""
+    mail = parse(f"Subject: {text}\r\nContent-Type: text/plain{parameter}\r\n\r\n{text}".encode(codec))
+    assert (mail.subject, mail.text) == (text, text)
+
+
+def test_a_byte_order_mark_outranks_the_label() -> None:
+    """It is no part of the text either."""
+    assert parse(b"Content-Type: text/plain; charset=gb2312\r\n\r\n" + "Grüße".encode("utf-8-sig")).text == "Grüße"
+
+
+@pytest.mark.parametrize("parameter", [b"filename*=iso-8859-1''%805.txt", 'filename="€5.txt"'.encode()])
+def test_the_name_of_an_attachment_is_decoded(parameter: bytes) -> None:
+    """Its label means what it does in a browser too."""
+    [file] = parse(b"Content-Disposition: attachment; " + parameter + b"\r\n\r\nHi").attachments
+    assert file.filename == "€5.txt"
+
+
 @pytest.mark.parametrize("subtype", ["plain", "html"])
 def test_an_attached_mail_is_forwarded(subtype: str) -> None:
     """Its author cannot move the end of the note with a rule of their own."""

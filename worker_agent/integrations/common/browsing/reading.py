@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from dataclasses import dataclass
+from email.message import Message
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -11,7 +12,9 @@ from coordinator.common.model.normalization import join_url
 from worker_agent.integrations.common.browsing.permissions import profile_store
 from worker_agent.runtime.browser.loading import has_body
 from worker_agent.runtime.browser.sites import site_of
+from worker_agent.runtime.llm.conversion import Conversions
 from worker_agent.runtime.llm.documents import DocumentTexts
+from worker_agent.runtime.parsing.charsets import decode_declared
 from worker_agent.sdk.context import Context
 from worker_agent.sdk.internals import Internals
 
@@ -19,6 +22,8 @@ if TYPE_CHECKING:
     from worker_agent.runtime.browser.tabs import Tab
 
 REDIRECTS_MAX = 20
+_CONTENT_TYPE_CHARS_MAX = 200
+"""Its parameters take quadratic time to parse."""
 
 
 @dataclass(frozen=True)
@@ -51,7 +56,7 @@ async def read_url(ctx: Context, url: str, *, as_source: bool = False) -> Readin
     async with Internals(ctx).browser_tab(f"reading/{secrets.token_hex(8)}") as tab:
         tab.open_sites = {*profile.permissions, site_of(url)} - {""}
         tab.read_pdf = partial(Internals(ctx).resources.get(DocumentTexts).text_of, user=ctx.user)
-        return await (_read_source(tab, url) if as_source else _read_page(tab, url))
+        return await (_read_source(ctx, tab, url) if as_source else _read_page(tab, url))
 
 
 async def _read_page(tab: Tab, url: str) -> Reading:
@@ -72,7 +77,7 @@ async def _read_page(tab: Tab, url: str) -> Reading:
     return Reading(moved_to=site_of(tab.stopped.url)) if tab.stopped else Reading(text)
 
 
-async def _read_source(tab: Tab, url: str) -> Reading:
+async def _read_source(ctx: Context, tab: Tab, url: str) -> Reading:
     """Fetch a URL's raw body. These requests bypass the tab's site check, so each redirect is checked here."""
     for _ in range(REDIRECTS_MAX):
         site = site_of(url)
@@ -82,8 +87,19 @@ async def _read_source(tab: Tab, url: str) -> Reading:
             return Reading(moved_to=site)
         response = await tab.context.request.get(url, max_redirects=0)
         if response.ok:
-            return Reading(await response.text())
+            return Reading(await _decode_body(ctx, await response.body(), response.headers.get("content-type", "")))
         if response.status >= 400 or "location" not in response.headers:
             raise ConnectionError(f"{url} returned HTTP {response.status}")
         url = join_url(url, response.headers["location"])
     raise ConnectionError(f"{url} is reached by more than {REDIRECTS_MAX} redirects")
+
+
+async def _decode_body(ctx: Context, body: bytes, content_type: str) -> str:
+    """Playwright's `text` takes only UTF-8. Without a label, the detector heeds a declaration in XML or HTML."""
+    headers = Message()
+    headers["Content-Type"] = content_type[:_CONTENT_TYPE_CHARS_MAX]
+    text = decode_declared(body, headers.get_content_charset(""))
+    if text is not None:
+        return text
+    encoding = await Internals(ctx).resources.get(Conversions).likely_encoding(body)
+    return body.decode(encoding or "utf-8", errors="replace")

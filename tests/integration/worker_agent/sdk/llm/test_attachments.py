@@ -5,23 +5,31 @@ from __future__ import annotations
 import base64
 import io
 import random
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
+from zipfile import ZipFile
 
 import pillow_heif
 import pytest
 from PIL import ExifTags, Image, PngImagePlugin
 
 from coordinator.apps.threads.model import CALLER_MESSAGES
+from tests.support import office
 from tests.support.images import PNG, PNG_URL
 from worker_agent import App, Context, File
 from worker_agent.runtime import attachments
-from worker_agent.runtime.llm import conversion
+from worker_agent.runtime.llm import conversion, documents
 from worker_agent.runtime.parsing import process
 from worker_agent.testing import AppTester
 
 BINARY = "application/octet-stream"
 DAY_S = 86_400
+POWER = office.run("10") + office.run("6", '<w:vertAlign w:val="superscript"/>')
+WORD = office.word_file(office.paragraph(POWER))
+EXCEL = office.excel_file({"Rates": office.row(office.cell(0.075, office.PERCENT))})
+MAIL = b"From: =?gb2312?b?wO4=?= <li@example.com>\nContent-Transfer-Encoding: base64\n\nR3LDvMOfZQ==\n"
+MAIL_TEXT = "From: 李 <li@example.com>\n\nGrüße"
 app = App()
 
 
@@ -170,9 +178,8 @@ async def test_a_long_image_is_shrunk_and_keeps_its_look(mode: str, value: int, 
     ("text", "encoding"),
     [
         ("name;price\nCafé;5 €\nMüller;3\n", "cp1252"),
-        ("id,name,amount\n1,Smith,20\n2,Hélène,30\n", "cp1252"),
         ("item,cost\ntea,£5\n", "cp1252"),
-        ("1,2\n" * 20_000 + "Peña,São Paulo\n", "cp1252"),
+        ('<?xml version="1.0" encoding="ISO-8859-15"?><a>5 €</a>', "iso8859-15"),
         ("2026-01-23,CARD PAYMENT,Paweł,Łódź,34.50\n" * 100, "cp1250"),
         ("名前,住所\n田中,東京都\n", "cp932"),
         *(("name,age\nJosé,31\n", each) for each in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32")),
@@ -183,13 +190,96 @@ async def test_a_text_is_decoded(text: str, encoding: str) -> None:
     assert (await part_for(File(text.encode(encoding), "text/csv")))["text"].endswith(f"]\n{text}")
 
 
+async def test_the_model_is_told_of_a_guessed_encoding() -> None:
+    """A few accents fit several encodings equally well."""
+    part = await part_for(File("id,name\n2,Hélène\n".encode("cp1252"), "text/csv"))
+    assert "[Its encoding seems to be " in part["text"]
+
+
 async def test_a_csv_from_a_machine_with_excel_is_a_text() -> None:
     part = await part_for(File("Jahr;Plätze".encode("cp1252"), "application/vnd.ms-excel"))
     assert part["text"].endswith("Jahr;Plätze")
 
 
-def test_utf_8_that_is_cut_off_stays_utf_8() -> None:
-    assert conversion.decode_unicode("Grüße, José".encode()[:-1]) == "Grüße, Jos\ufffd"
+async def test_utf_8_that_is_cut_off_stays_utf_8() -> None:
+    """The model is told of no guess."""
+    part = await part_for(File("Grüße, José".encode()[:-1], "text/plain"))
+    assert part["text"].endswith("(text/plain)]\nGrüße, Jos\ufffd")
+
+
+@pytest.mark.parametrize(
+    ("file", "text"),
+    [
+        (File(WORD, documents.WORD_TYPE), "10^6"),
+        (File(WORD, BINARY, "LIMITS.DOCX"), "10^6"),
+        (File(EXCEL, documents.EXCEL_TYPE), "| 7.50% |"),
+        (File(EXCEL, "application/vnd.ms-excel", "rates.xlsx"), "| 7.50% |"),
+        (File(MAIL, "message/rfc822"), MAIL_TEXT),
+        (File(MAIL.decode().encode("utf-16"), BINARY, "saved.eml"), MAIL_TEXT),
+        (File(b'<?xml version="1.0" encoding="windows-1251"?><a>\xc4\xe0</a>', "application/xml"), "<a>Да</a>"),
+        (File(b"<feed/>", "application/atom+xml"), "<feed/>"),
+        (File(b"a: 1", "application/yaml"), "a: 1"),
+        (File(b"a: 1", "application/x-yaml"), "a: 1"),
+        (File(b"a: 1", BINARY, "a.yml"), "a: 1"),
+        (File(b"damaged", documents.EXCEL_TYPE), documents.NO_TEXT),
+    ],
+    ids=range(12),
+)
+async def test_a_document_is_read(file: File, text: str) -> None:
+    """If the sender has not known its type, its name tells it."""
+    assert (await part_for(file))["text"].endswith(text)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kind", ["bomb", "entities", "external entity"])
+async def test_a_hostile_word_file_costs_only_its_own_text(
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It can neither fill the memory nor read a file."""
+    monkeypatch.setattr(process, "MEMORY_BYTES_MAX", 64 << 20)
+    private = tmp_path / "private.txt"
+    private.write_text("hush")
+    levels = "".join(f'<!ENTITY e{level + 1} "{f"&e{level};" * 10}">' for level in range(9))
+    declarations = {
+        "bomb": f'<!ENTITY e9 "{"a" * (70 << 20)}">' if kind == "bomb" else "",
+        "entities": f'<!ENTITY e0 "a">{levels}',
+        "external entity": f'<!ENTITY e9 SYSTEM "{private.as_uri()}">',
+    }
+    document = ZipFile(io.BytesIO(office.word_file(office.paragraph("&e9;")))).read("word/document.xml").decode()
+    content = office.archive({"word/document.xml": f"<!DOCTYPE a [{declarations[kind]}]>{document}"})
+    assert await documents.DocumentTexts(Mock()).text_of(content, documents.WORD_TYPE) == documents.NO_TEXT
+
+
+@pytest.mark.parametrize(
+    ("file", "recorded"),
+    [
+        (File(b"<a/>", "application/xml"), attachments.UNREADABLE),
+        (File(EXCEL, documents.EXCEL_TYPE), attachments.UNREADABLE),
+        (File(WORD, BINARY, "limits.docx"), attachments.UNREADABLE),
+        (File(WORD, documents.WORD_TYPE), "106"),
+        (File("Grüße".encode() + b"\xff", "text/plain"), "Grüße\ufffd"),
+        (File("Grüße".encode("utf-32"), "text/plain"), "Grüße"),
+    ],
+    ids=range(6),
+)
+async def test_a_task_from_before_the_upgrade_keeps_its_prompt(
+    file: File, recorded: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Version 0.2.0 recorded a Word file's text, but nothing of a text that it took for Unicode."""
+
+    async def text_of(*_: object) -> str:
+        return recorded
+
+    async with AppTester(app) as tester:
+        tester._cluster.owner.context.cluster_version = lambda: 2
+        with monkeypatch.context() as released:
+            released.setattr(documents.DocumentTexts, "text_of", text_of)
+            if file.media_type == "text/plain":
+                released.setattr(attachments, "decode_unicode", lambda *_, **__: recorded)
+            turn = await tester.post("read_one", "hi", user="ann", thread="a", attachments=[file])
+            await tester.advance(DAY_S / 2)
+        await tester.advance(DAY_S)
+        assert (await tester.result(turn))["text"].endswith(f")]\n{recorded}")
 
 
 @pytest.mark.parametrize(
