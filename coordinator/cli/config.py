@@ -12,7 +12,7 @@ import click
 from coordinator.api.v1.backup_pb2 import BackupDestination
 from coordinator.client import ClusterClient
 from coordinator.common.config.gateway import describe_tls_choice, lacks_tls_choice
-from coordinator.common.config.loader import MissingConfigFile, find_daemon_config, load, read_text
+from coordinator.common.config.loader import MissingConfigFile, find_daemon_config, load, read_config_text
 from coordinator.common.config.sections.scaling import ShardScalingSettings, describe_unknown_pool
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.output import join_lines
@@ -155,7 +155,7 @@ def apply(session: Session, file: Path | None, dry_run: bool, prune: bool) -> No
     file = file or session.find_config()
     if file is None:
         raise click.UsageError("there is no cluster.toml to apply; name a FILE")
-    text = read_text(file)
+    text = read_config_text(file)
     wanted = parse_policy(text, str(file), environment=os.environ)
 
     pool_errors = session.client(ClusterClient).scaling.check_pools(list(wanted.pools))

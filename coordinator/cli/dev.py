@@ -11,6 +11,7 @@ import signal
 import sys
 import tempfile
 import time
+import zlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -19,6 +20,7 @@ import click
 from coordinator.apps.threads.links import create_link, offered_tasks
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.loader import CONFIG_NAME, load
+from coordinator.common.config.text_files import decode_text
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import RunnableGroup, Session, pass_session
 from coordinator.common.console.table import paragraph
@@ -362,8 +364,8 @@ def _read_keys(path: Path | None) -> list[str]:
         return [f"user-{number}" for number in range(100_000)]
     try:
         content = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
-        keys = list(dict.fromkeys(filter(None, content.decode().splitlines())))
-    except (OSError, EOFError, UnicodeError) as error:
+        keys = list(dict.fromkeys(filter(None, decode_text(content, str(path)).splitlines())))
+    except (OSError, EOFError, zlib.error) as error:
         raise LocalError(f"cannot read keys from {path}: {error}") from None
     if len(keys) < KEYS_MIN:
         raise LocalError(f"{path} has {len(keys)} distinct keys; the check needs at least {KEYS_MIN}")

@@ -19,7 +19,7 @@ from typing import Self
 
 from coordinator.api import records
 from coordinator.client import ClusterClient
-from coordinator.common.config.loader import render
+from coordinator.common.config.loader import render, resolve_path
 from coordinator.common.config.sections.backup import BackupSettings
 from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.config.settings import (
@@ -130,7 +130,7 @@ class LocalCluster:
     @property
     def data_directory(self) -> Path:
         """The parent of the daemons' own directories."""
-        return self.directory / self.config.data_directory
+        return resolve_path(self.directory, self.config.data_directory)
 
     @property
     def master_ids(self) -> list[str]:
@@ -149,7 +149,7 @@ class LocalCluster:
     @property
     def certificates(self) -> Path:
         """The directory of the CA and all certificates."""
-        return self.directory / self.config.security.directory
+        return resolve_path(self.directory, self.config.security.directory)
 
     def credentials(self) -> Credentials | None:
         """Return the operator's credentials, or None for a plaintext cluster."""

@@ -16,6 +16,7 @@ import psutil
 
 from coordinator.common.config.loader import load, render, validate, worker_settings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.config.text_files import read_text
 from coordinator.common.rpc.locator import state_directory
 from coordinator.common.runtime import signals
 from coordinator.common.runtime.endpoints import worker_endpoints
@@ -51,7 +52,7 @@ class LocalWorker:
 
     def joined_id(self) -> str | None:
         """Return the id of the worker that was joined from this directory, if any."""
-        text = self.config.read_text(encoding="utf-8", errors="replace") if self.config.is_file() else ""
+        text = read_text(self.config) if self.config.is_file() else ""
         first_line = text.partition("\n")[0]
         if not first_line.startswith(OWNER_MARK):
             return None

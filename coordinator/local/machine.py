@@ -17,10 +17,19 @@ from typing import Any
 from coordinator.common.config.addresses import is_loopback, join_address, split_address
 from coordinator.common.config.env_file import read_env_file, with_variables
 from coordinator.common.config.environment import LLM_PREFIX
-from coordinator.common.config.loader import CONFIG_NAME, master_settings, parse, render, validate, worker_settings
+from coordinator.common.config.loader import (
+    CONFIG_NAME,
+    master_settings,
+    parse,
+    render,
+    resolve_path,
+    validate,
+    worker_settings,
+)
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.config.settings import ClusterConfig, MasterSettings, PlacementSettings, WorkerSettings
+from coordinator.common.config.text_files import decode_text
 from coordinator.common.runtime.accounts import check_access, check_owner
 from coordinator.common.runtime.data_format import DAEMON_FILES, check_formats
 from coordinator.common.runtime.files import make_private_directory, read_if_exists, write_durably
@@ -123,10 +132,13 @@ class Machine:
         write_durably(self.directory / MARKER_NAME, json.dumps(ids).encode())
 
     def save_variables(self, variables: Mapping[str, str]) -> None:
-        """Set variables in `worker.env`. Create the file even for none, because the worker needs it. Raises OSError."""
+        """Set variables in `worker.env`. Create the file even for none, because the worker needs it.
+
+        Raises ConfigError or OSError.
+        """
         content = read_if_exists(self.env_path)
         if content is None or variables:
-            text = _ENV_HEADER if content is None else content.decode("utf-8-sig")
+            text = _ENV_HEADER if content is None else decode_text(content, str(self.env_path))
             write_durably(self.env_path, with_variables(text, variables).encode())
 
     def save_key_address(self, url: str) -> None:
@@ -199,8 +211,8 @@ def load_config(directory: Path, marker_name: str = MARKER_NAME) -> ClusterConfi
     content = read_if_exists(path := directory / CONFIG_NAME)
     if content is None:
         return None
-    config = parse(content.decode("utf-8-sig", "replace"), str(path))
-    check_formats(directory / config.data_directory)
+    config = parse(decode_text(content, str(path)), str(path))
+    check_formats(resolve_path(directory, config.data_directory))
     return config
 
 

@@ -20,6 +20,7 @@ import psutil
 from coordinator.common.config.env_file import read_env_file, with_variables
 from coordinator.common.config.gateway import check_tls_choice
 from coordinator.common.config.loader import load, worker_settings
+from coordinator.common.config.text_files import read_text
 from coordinator.common.console.output import echo
 from coordinator.common.runtime.join_token import JOIN_TOKEN_VARIABLE
 from coordinator.local.apparmor import prepare_sandbox
@@ -230,7 +231,7 @@ def _set_variables(role: str, variables: Mapping[str, str]) -> None:
     """Update a daemon's environment file, keeping the operator's own lines."""
     path = SETTINGS / f"{role}.env"
     path.touch(0o600)
-    path.write_text(with_variables(path.read_text(encoding="utf-8"), variables), encoding="utf-8")
+    path.write_text(with_variables(read_text(path), variables), encoding="utf-8")
 
 
 def _prepare_worker(variables: Mapping[str, str]) -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from coordinator.common.config.loader import load, master_settings, worker_settings
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.config.text_files import read_text
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.runtime import local_instances
 from coordinator.common.runtime.files import make_private_directory
@@ -80,7 +81,7 @@ def for_joining_worker(service: Service, addresses: str, token: str) -> Service:
 
 def for_broker(service: Service, policy_path: Path) -> Service:
     """Define a broker. The policy is copied into the definition, where only administrators can change it."""
-    policy = parse_policy(policy_path.read_bytes(), str(policy_path))
+    policy = parse_policy(read_text(policy_path), str(policy_path))
     for client in policy.clients:
         acl.lookup(client)
     arguments = ["-m", f"{__package__}.broker.server", service.role.removesuffix("-broker"), service.directory]

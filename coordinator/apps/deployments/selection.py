@@ -20,7 +20,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from coordinator.common.model.errors import DefiniteError
+from coordinator.common.config.text_files import read_text
+from coordinator.common.model.errors import ConfigError, DefiniteError
 from coordinator.common.model.extras import requires_extra
 
 if TYPE_CHECKING:
@@ -238,7 +239,10 @@ def _ignore_files_above(root: Path, repository: Path, names: Sequence[str]) -> l
 
 def _read_ignore_files(directory: Path, names: Sequence[str]) -> Iterator[_IgnoreFile]:
     for path in filter(Path.is_file, (directory / name for name in names)):
-        lines = path.read_text(encoding="utf-8-sig", errors="replace").splitlines()
+        try:
+            lines = read_text(path).splitlines()
+        except ConfigError as error:
+            raise CannotPack(str(error)) from None
         negations = [line.removeprefix("!").rstrip() for line in lines if line.startswith("!")]
         try:
             yield _IgnoreFile(directory, _compile(tuple(lines)), negations)

@@ -10,10 +10,12 @@ import click
 
 from coordinator.apps.secrets.client import SecretsClient
 from coordinator.apps.secrets.model import VALUE_BYTES_MAX, check_name, check_value
+from coordinator.common.config.decoding import UndecodableText, decode_secret
+from coordinator.common.config.text_files import STANDARD_INPUT
 from coordinator.common.console.formatting import age
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import Column, table
-from coordinator.common.model.errors import RefusalReason, Refused
+from coordinator.common.model.errors import InvalidRequest, RefusalReason, Refused
 
 
 @click.group(cls=Group)
@@ -38,9 +40,24 @@ def set_secret(session: Session, user: str, name: str) -> None:
     if sys.stdin.isatty():
         value = click.prompt(f"Value of {name}", hide_input=True, err=True)
     else:
-        value = check_value(sys.stdin.buffer.read(VALUE_BYTES_MAX + 3).removesuffix(b"\n").removesuffix(b"\r")).decode()
+        value = _read_piped_value()
     session.client(SecretsClient).set(name, value, user=user)
     session.show({"set": name}, lambda: f"set secret {name} of user {user}")
+
+
+def _read_piped_value() -> str:
+    """Return the standard input without its final line end. Line ends inside a secret stay as they are."""
+    # UTF-16 takes at most twice the bytes of UTF-8, and its mark and line end take six.
+    input_bytes_max = 2 * VALUE_BYTES_MAX + 6
+    data = sys.stdin.buffer.read(input_bytes_max + 1)
+    if len(data) > input_bytes_max:
+        check_value(data)  # It reports the size, where decoding could stop at a character that was cut.
+    try:
+        value = decode_secret(data, STANDARD_INPUT).removesuffix("\n").removesuffix("\r")
+    except UndecodableText as error:
+        raise InvalidRequest(str(error)) from None
+    check_value(value.encode())
+    return value
 
 
 @secrets.command("list")

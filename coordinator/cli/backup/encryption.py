@@ -16,7 +16,8 @@ from typing import Any, BinaryIO, TypeAlias
 
 import pyrage
 
-from coordinator.common.model.errors import CorruptData, InvalidRequest
+from coordinator.common.config.text_files import read_text
+from coordinator.common.model.errors import ConfigError, CorruptData, InvalidRequest
 
 Recipient: TypeAlias = pyrage.x25519.Recipient | pyrage.ssh.Recipient
 Identity: TypeAlias = pyrage.x25519.Identity | pyrage.ssh.Identity
@@ -39,13 +40,13 @@ def parse_recipient(text: str) -> Recipient:
 def read_identities(path: Path) -> list[Identity]:
     """Read the private keys in an age identity file or an SSH key file. Raises InvalidRequest."""
     try:
-        data = path.read_bytes()
-    except OSError as error:
-        raise InvalidRequest(f"{path} cannot be read: {error.strerror or error}") from None
-    with suppress(pyrage.IdentityError, UnicodeDecodeError):
-        if data.startswith(b"-----BEGIN"):
-            return [pyrage.ssh.Identity.from_buffer(data)]
-        if keys := [line for line in map(str.strip, data.decode().splitlines()) if line and not line.startswith("#")]:
+        text = read_text(path)
+    except ConfigError as error:
+        raise InvalidRequest(f"no usable private key: {error}") from None
+    with suppress(pyrage.IdentityError):
+        if text.startswith("-----BEGIN"):
+            return [pyrage.ssh.Identity.from_buffer(text.encode())]
+        if keys := [line for line in map(str.strip, text.splitlines()) if line and not line.startswith("#")]:
             return [pyrage.x25519.Identity.from_str(key) for key in keys]
     raise InvalidRequest(
         f"{path} has no usable private key; use a file from age-keygen, or an Ed25519 or RSA SSH key "

@@ -18,7 +18,7 @@ import psutil
 from coordinator.cli.backup.file import BackupFile, Report
 from coordinator.cli.backup.load import LoadInterrupted, load_user_state
 from coordinator.common.config.addresses import LOOPBACK
-from coordinator.common.config.loader import CONFIG_NAME, parse, render
+from coordinator.common.config.loader import CONFIG_NAME, parse, render, resolve_path
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.feature_list import DEPLOYED_LLM, resolve
@@ -119,7 +119,7 @@ def _write_master(
         machine.save_key_address(config.llm.base_url)
         config = without_llm(config)
     config = machine.at_host(config, LOOPBACK)
-    make_private_directory(certificates := machine.directory / config.security.directory)
+    make_private_directory(certificates := resolve_path(machine.directory, config.security.directory))
     for name, content in files.items():
         write_durably(certificates / Path(name).name, content)
     cluster_id = restored_id(backup.masters, make_nonce(time.time(), secrets.token_bytes()), OPTIONS)
@@ -127,7 +127,7 @@ def _write_master(
     replicas_max = state.settings.replicas_max or state.settings.replicas  # Replicas grow back as workers join.
     state = replace(state, settings=replace(state.settings, replicas=1, min_in_sync=1, replicas_max=replicas_max))
     master_id = machine.master_id
-    data = machine.directory / config.data_directory / master_id
+    data = resolve_path(machine.directory, config.data_directory) / master_id
     restore_data_directory(data, f"{config.name}/{master_id}", [master_id], state, restored_term(backup.masters))
     return config
 

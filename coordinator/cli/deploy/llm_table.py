@@ -15,6 +15,7 @@ from typing import Any
 
 from coordinator.apps.deployments.environment import read_llm, read_llm_table
 from coordinator.common.config.loader import CONFIG_NAME
+from coordinator.common.config.text_files import read_text
 from coordinator.common.console.output import echo
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.local.errors import LocalError
@@ -32,7 +33,7 @@ class LlmTable:
 
     @classmethod
     def read(cls, path: Path | None, app: str) -> LlmTable:
-        """Read the table for an app. Raises ConfigError or OSError."""
+        """Read the table for an app. Raises ConfigError."""
         if path is None:
             return cls()
         content = _read_content(path)
@@ -69,7 +70,7 @@ class LlmTable:
 
 
 def _read_content(path: Path) -> str:
-    return read_llm_table(path.read_text(encoding="utf-8-sig"))
+    return read_llm_table(read_text(path))
 
 
 def _require_owner(path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import io
 import json
 import os
 import site
@@ -25,9 +26,10 @@ from coordinator.apps.deployments.variables import check_variables
 from coordinator.cli.deploy.calls import DeployCalls
 from coordinator.cli.deploy.llm_table import LlmTable
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.config.text_files import read_text
 from coordinator.common.console.formatting import size
 from coordinator.common.console.session import Session
-from coordinator.common.model.errors import DefiniteError
+from coordinator.common.model.errors import ConfigError, DefiniteError
 from coordinator.common.model.formatting import format_names
 from coordinator.common.runtime import lock
 from coordinator.common.runtime.sources import FRAMEWORK, SHARED_DATA_DIRECTORIES
@@ -136,8 +138,8 @@ def describe_lost_variables(session: Session, deployment: Deployment) -> str:
     if not deployment.release.archive_hash or deployment.release.copy_of:
         return ""
     try:
-        in_file = dotenv_values(".env", interpolate=False)
-    except OSError, ValueError:
+        in_file = dotenv_values(stream=io.StringIO(read_text(Path(".env"))), interpolate=False)
+    except ConfigError:
         return ""
     deployed = {variable.name: variable.value for variable in deployment.variables}
     names = {name for name, value in in_file.items() if deployed.get(name) != value}

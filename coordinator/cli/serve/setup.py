@@ -19,7 +19,7 @@ from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import LOOPBACK, check_address, join_address, split_address
 from coordinator.common.config.env_file import read_env_file
 from coordinator.common.config.gateway import TLS_VARIABLE, check_tls_choice
-from coordinator.common.config.loader import load, master_settings, worker_settings
+from coordinator.common.config.loader import load, master_settings, resolve_path, worker_settings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.output import echo
 from coordinator.common.model.errors import CoordinatorError
@@ -130,7 +130,8 @@ def _check_app(machine: Machine, config: ClusterConfig, *, saved: ClusterConfig 
         raise click.UsageError("the first start needs --app MODULE:APP")
     # Not at a restart: this import is unconfined, and a broken app must not keep the master down.
     is_new_app = not saved or app != worker_settings(saved, machine.worker_id).app
-    has_release = (machine.directory / config.data_directory / machine.worker_id / SAVED_DEPLOYMENT_NAME).exists()
+    data_directory = resolve_path(machine.directory, config.data_directory)
+    has_release = (data_directory / machine.worker_id / SAVED_DEPLOYMENT_NAME).exists()
     if install and has_release and not is_new_app:
         import_current_release(machine, app)
     elif install or is_new_app:

@@ -8,38 +8,62 @@ from __future__ import annotations
 
 import io
 import os
+import re
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
-from dotenv.parser import parse_stream
+from dotenv.parser import Binding, parse_stream
 
+from coordinator.common.config.text_files import read_text
 from coordinator.common.model.errors import ConfigError
+
+_QUOTED_WINDOWS_PATH = re.compile(
+    r"""
+    [^=]*=\s*(?P<quote>["'])
+    ([A-Za-z]: | \.\.? | %\w+% | \\\\[\w.$-]+)  # A drive, a relative path, a variable or a server,
+    \\(?![\\"'])                                # and a backslash that its author did not escape.
+    """,
+    re.VERBOSE,
+)
+_UNUSUAL_CONTROL = re.compile("[\a\b\f\v]")
 
 
 def read_env_file(path: Path) -> dict[str, str]:
     """Return the variables in a file.
 
     Raises:
-        ConfigError: The file is missing or unreadable, or has a line that is not an assignment.
+        ConfigError: The file is missing or unreadable, or has a line that is not a usable assignment.
     """
-    try:
-        text = path.read_text(encoding="utf-8-sig")
-    except OSError as error:
-        raise ConfigError([f"cannot read the environment file {path}: {error.strerror}"]) from None
-    except UnicodeDecodeError:
-        raise ConfigError([f"cannot read the environment file {path}: it is not UTF-8 text"]) from None
     variables = {}
-    for binding in parse_stream(io.StringIO(text)):
+    for binding in parse_stream(io.StringIO(read_text(path))):
         if binding.key is None and not binding.error:
             continue  # A comment, or the blank lines at the end.
-        source = binding.original.string
-        if binding.key is None or binding.value is None or "=" in binding.key or "\0" in source:
-            # The parser counts from the blank lines before the assignment.
-            blank = source.removesuffix(source.lstrip())
-            line = binding.original.line + blank.count("\n")
-            raise ConfigError([f"{path}, line {line}: expected NAME=value; check its quotes, or begin it with #"])
+        if binding.key is None or binding.value is None or "=" in binding.key:
+            raise _refusal(path, binding, "expected NAME=value; check its quotes, or begin it with #")
+        if not binding.key.isprintable():
+            raise _refusal(path, binding, "the name has an invisible character, such as a byte order mark; retype it")
+        if _has_unintended_escape(binding.original.string, binding.value):
+            problem = "in quotes a backslash begins an escape; write a Windows path without quotes"
+            raise _refusal(path, binding, f"{problem}, or write each backslash twice")
         variables[binding.key] = binding.value
     return variables
+
+
+def _has_unintended_escape(source: str, value: str) -> bool:
+    """Return whether the parser has changed a Windows path. In other values, escaped line breaks are usual."""
+    windows_path = _QUOTED_WINDOWS_PATH.match(source)
+    if windows_path:
+        quote = windows_path["quote"]
+        return f"{quote}{value}{quote}" not in source
+    return any(control not in source for control in _UNUSUAL_CONTROL.findall(value))
+
+
+def _refusal(path: Path, binding: Binding, problem: str) -> ConfigError:
+    # The parser counts from the blank lines before the assignment.
+    source = binding.original.string
+    blank = source.removesuffix(source.lstrip())
+    line = binding.original.line + blank.count("\n")
+    return ConfigError([f"{path}, line {line}: {problem}"])
 
 
 def with_variables(text: str, variables: Mapping[str, str]) -> str:

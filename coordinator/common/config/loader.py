@@ -8,8 +8,6 @@ import dataclasses
 import hashlib
 import os
 import pathlib
-import re
-import tomllib
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
@@ -38,6 +36,8 @@ from coordinator.common.config.settings import (
     MasterSettings,
     WorkerSettings,
 )
+from coordinator.common.config.text_files import read_text
+from coordinator.common.config.toml import parse_toml
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.options import check_id
 
@@ -68,7 +68,7 @@ def load(path: pathlib.Path | None, environment: Mapping[str, str] = os.environ)
         document, report = Table(), Report("environment")
         apply_overrides(document, report, environment)
         return _resolve_paths(_read(document, report), pathlib.Path.cwd())
-    text = read_text(path)
+    text = read_config_text(path)
     return _resolve_paths(parse(text, str(path), environment=environment), path.parent.resolve())
 
 
@@ -80,30 +80,33 @@ class MissingConfigFile(ConfigError):
         super().__init__([f"{self.problem}; name one with --config"])
 
 
-def read_text(path: pathlib.Path) -> str:
-    """Return the text of a configuration file. Raises ConfigError."""
+def read_config_text(path: pathlib.Path) -> str:
+    """Return the text of a configuration file. Raises MissingConfigFile or another ConfigError."""
     try:
-        content = path.read_bytes()
-    except FileNotFoundError:
-        raise MissingConfigFile(path) from None
-    except OSError as error:
-        raise ConfigError([f"{path}: cannot be read: {error.strerror}"]) from None
-    try:
-        # Some Windows editors write a byte order mark.
-        return content.decode("utf-8-sig")
-    except UnicodeDecodeError as error:
-        line = content.count(b"\n", 0, error.start) + 1
-        byte = content[error.start]
-        raise ConfigError([f"{path}:{line}: is not UTF-8: found the byte {byte:#04x}; save it as UTF-8"]) from None
+        return read_text(path)
+    except ConfigError as error:
+        if isinstance(error.__cause__, FileNotFoundError):
+            raise MissingConfigFile(path) from None
+        raise
+
+
+def resolve_path(parent: pathlib.Path, path: str | pathlib.Path) -> pathlib.Path:
+    """Resolve a path in a configuration file that is in the directory `parent`. "~" is the home directory."""
+    literal = parent / path
+    # Version 0.2.0 created a directory named "~". A daemon must not start empty while its data is there.
+    if os.path.exists(literal):
+        return literal
+    return parent / os.path.expanduser(path)
 
 
 def _resolve_paths(config: ClusterConfig, parent: pathlib.Path) -> ClusterConfig:
     key_file = config.llm.api_key_file
     return dataclasses.replace(
         config,
-        llm=dataclasses.replace(config.llm, api_key_file=key_file and str(parent / key_file)),
-        data_directory=str(parent / config.data_directory),
-        security=dataclasses.replace(config.security, directory=str(parent / config.security.directory)),
+        browser=dataclasses.replace(config.browser, executable=os.path.expanduser(config.browser.executable)),
+        llm=dataclasses.replace(config.llm, api_key_file=key_file and str(resolve_path(parent, key_file))),
+        data_directory=str(resolve_path(parent, config.data_directory)),
+        security=dataclasses.replace(config.security, directory=str(resolve_path(parent, config.security.directory))),
     )
 
 
@@ -114,15 +117,6 @@ def parse(text: str, source: str, *, environment: Mapping[str, str] | None = Non
     if environment:
         apply_overrides(document, report, environment)
     return _read(document, report)
-
-
-def parse_toml(text: str, source: str) -> Table:
-    """Parse TOML text without checking its keys. Raises ConfigError."""
-    try:
-        return tomllib.loads(text)
-    except (ValueError, RecursionError) as error:
-        # Huge numbers and deeply nested arrays do not raise TOMLDecodeError.
-        raise ConfigError([_syntax_problem(text, source, error)]) from None
 
 
 def validate(config: ClusterConfig) -> None:
@@ -230,16 +224,6 @@ def with_masters(
     }
     tables[own_id] = master_settings(config, own_id)
     return dataclasses.replace(config, masters=tuple(tables[id] for id in sorted(tables)), masters_changed=True)
-
-
-def _syntax_problem(text: str, source: str, error: Exception) -> str:
-    """Format a TOML syntax error as `file:line: reason`."""
-    message = str(error)
-    place = re.search(r"\s*\(at (?:line (\d+), column (\d+)|end of document)\)", message)
-    line = int(place[1]) if place and place[1] else max(1, len(text.splitlines()))
-    column = f", column {place[2]}" if place and place[2] else ""
-    reason = message.replace(place[0], "") if place else message
-    return f"{source}:{line}: is not valid TOML{column}: {reason[:1].lower()}{reason[1:]}"
 
 
 def config_without_cluster() -> ClusterConfig:

@@ -5,9 +5,11 @@ before the rules that span options, and the user would have to fix the file in s
 """
 
 import dataclasses
+import datetime
 import difflib
 import math
 import operator
+import re
 from collections.abc import Iterable, Sequence
 from functools import cache
 from typing import Annotated, Any, Literal
@@ -155,7 +157,45 @@ def _explain(option: Option, error: ValidationError) -> str:
     if size := {"greater_than_equal": "small", "less_than_equal": "large"}.get(detail["type"]):
         (bounds,) = option.find(Range)
         return f"is too {size}; use {bounds.minimum} to {bounds.maximum}"
+    if detail["type"] == "string_type":
+        return _explain_missing_quotes(option, location=detail["loc"], found=detail["input"])
+    if detail["type"] == "string_unicode":
+        return "has an escape that is half of a character; write the character itself"
     return f"must be {_EXPECTED[option.type]}" if option.type in _EXPECTED else f"is invalid: {detail['msg']}"
+
+
+def _explain_missing_quotes(option: Option, *, location: tuple[int | str, ...], found: object) -> str:
+    """Name the element that was parsed as another type than a string, such as YAML's `no`. Its value may be secret."""
+    kind = _kind_of(found)
+    advice = "give it a value, in quotes" if found is None else "quote it"
+    if not location:
+        return f"must be a quoted string, but is {kind}; {advice}"
+    if option.type != StringMap:
+        return f"must be an array of strings, but element [{location[0]}] is {kind}; {advice}"
+    if location[-1] == "[key]":
+        return f"must be a table of strings, but a name is {kind}; quote it"
+    # A mistyped entry, such as NAME=value, has the secret in its name.
+    is_plain_name = found is not None and re.fullmatch(r"[\w.-]+", str(location[0]))
+    entry = location[0] if is_plain_name else "an entry"
+    return f"must be a table of strings, but {entry} is {kind}; {advice}"
+
+
+def _kind_of(value: object) -> str:
+    match value:
+        case None:
+            return "null"
+        case bool():
+            return "a boolean"
+        case int() | float():
+            return "a number"
+        case datetime.date() | datetime.time():
+            return "a date or time"
+        case dict():
+            return "a table"
+        case list() | tuple():
+            return "an array"
+        case _:
+            return "of another type"
 
 
 def format_choices(names: Iterable[str]) -> str:

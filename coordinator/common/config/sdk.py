@@ -8,7 +8,17 @@ from typing import Annotated, Literal
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.toml import KeyPath
 from coordinator.common.model.hosts import HostRule
-from coordinator.common.model.options import DAY_S, NO_NUL, URL_ADDRESS, URL_LOGIN, URL_PATH, Range, TableName, matches
+from coordinator.common.model.options import (
+    DAY_S,
+    NO_NUL,
+    PATH,
+    URL_ADDRESS,
+    URL_LOGIN,
+    URL_PATH,
+    Range,
+    TableName,
+    matches,
+)
 from coordinator.common.model.providers import Provider
 
 ResourceType = Literal["image", "media", "font", "stylesheet", "script"]
@@ -59,7 +69,7 @@ class CacheSettings:
 class BrowserSettings:
     """The Chromium pool of ctx.browser, one per handler process. Needs the browser extra."""
 
-    executable: Annotated[str, NO_NUL] = ""
+    executable: Annotated[str, PATH] = ""
     """Path of the browser. If empty, Chromium's headless shell is taken from PATH or from Playwright's downloads.
     A full Chrome connects to a link's host before the user has allowed it, so use one only for trusted sites."""
     browsers: Annotated[int, Range(1, 64)] = 1
@@ -120,7 +130,7 @@ class SandboxSettings:
     """Memory that resident programs may reserve on one worker; 0 for half of its machine's or container's."""
     allowed_hosts: tuple[str, ...] = ()
     """Private or local destinations that programs may reach, such as "pypi.internal:443" or "10.1.0.0/16"."""
-    read_only_paths: tuple[str, ...] = ()
+    read_only_paths: Annotated[tuple[str, ...], PATH] = ()
     """More software that programs can read, such as "/opt/node". They already have /usr and the worker's Python."""
 
     def check(self, report: Report, path: KeyPath) -> None:
@@ -184,7 +194,7 @@ class LlmSettings:
     """An OpenAI-compatible server, such as "http://127.0.0.1:8080/v1"; empty uses OPENAI_BASE_URL, or else OpenAI."""
     api_key: Annotated[str, NO_NUL] = field(default="", repr=False)
     """The key for `base_url`. Set it with CLUSTER__LLM__API_KEY on each worker; empty uses OPENAI_API_KEY."""
-    api_key_file: Annotated[str, NO_NUL] = ""
+    api_key_file: Annotated[str, PATH] = ""
     """A file to read the key from instead, relative to the configuration file. It is read for every call."""
     effort: Literal["auto", "", "none", "minimal", "low", "medium", "high", "xhigh", "max"] = "auto"
     """The reasoning effort of `model`; empty uses the provider's default. "auto" is normally "high" for OpenAI's

@@ -35,6 +35,7 @@ from coordinator.common.model.options import (
     IMPORT_PATH,
     NAME,
     OPTIONAL_NAME,
+    PATH,
     Compare,
     Inherits,
     Range,
@@ -135,7 +136,7 @@ class SecuritySettings:
     mode: Literal["mtls", "plaintext"] = "mtls"
     """"mtls" requires a certificate from the cluster's CA, whose role sets the caller's permissions; see `clusterctl
     certs`. "plaintext" gives every caller full access and is only allowed on loopback addresses."""
-    directory: Annotated[str, DIRECTORY] = "certificates"
+    directory: Annotated[str, DIRECTORY, PATH] = "certificates"
     """Location of authority.crt, ROLE-ID.crt and ROLE-ID.key, relative to the configuration file. Masters need the
     CA key, authority.key, to renew certificates, accept join tokens and take backups. Workers never need it."""
 
@@ -349,7 +350,7 @@ class WorkerSettings:
     confine: bool = True
     """Deny handlers and cron jobs access to the daemons' files and processes. Turn it off only on a worker for trusted
     jobs that need privileges, such as sudo. See tools/docs/secure/confinement.md."""
-    hidden_paths: tuple[str, ...] = ()
+    hidden_paths: Annotated[tuple[str, ...], PATH] = ()
     """More files and directories to hide from handlers and cron jobs, such as "~/.ssh" or the cluster's backups."""
 
 
@@ -369,8 +370,8 @@ class ClusterConfig:
 
     name: Annotated[str, NAME] = "cluster"
     """Cluster name. Daemons reject peers from a cluster with a different name."""
-    data_directory: Annotated[str, DIRECTORY] = "data"
-    """Parent of each daemon's own data directory, relative to the configuration file."""
+    data_directory: Annotated[str, DIRECTORY, PATH] = "data"
+    """Parent of each daemon's own data directory, relative to the configuration file. "~" is the home directory."""
     masters_changed: bool = False
     """Set this after masters were added or removed; `clusterctl serve` sets it for you. A daemon then uses the
     [masters] tables only for its own addresses and to find the cluster. There may be up to seven tables."""

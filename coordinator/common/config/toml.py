@@ -1,9 +1,14 @@
-"""What tomllib lacks: the line number of each key, and formatting of keys and values."""
+"""What tomllib lacks: errors with a remedy, the line number of each key, and formatting of keys and values."""
 
 import json
 import re
 import tomllib
 from collections import Counter
+from typing import Any
+
+from coordinator.common.config.nesting import TOO_DEEP, check_nesting
+from coordinator.common.model.errors import ConfigError
+from coordinator.common.model.options import BACKSLASH_ADVICE
 
 KeyPath = tuple[str | int, ...]
 """Keys and array indices from the root down, such as `("cron", "jobs", 3, "schedule")`."""
@@ -19,6 +24,43 @@ _TOKEN = re.compile(
     rf"|{_STRING}|[^,\]}}#\n]+",
     re.DOTALL,
 )
+
+_ADVICE = {
+    "Unescaped '\\'": BACKSLASH_ADVICE,
+    "Invalid hex value": BACKSLASH_ADVICE,
+    "Invalid value": "quote it if it is text",
+    "Invalid date": "quote it if it is text",
+    "Expected newline": "if the value is text, quote it",
+    "Unclosed array": "separate the elements with commas, and quote those that are text",
+}
+"""Remedies by the start of tomllib's message."""
+
+
+def parse_toml(text: str, source: str) -> dict[str, Any]:
+    """Parse TOML text without checking its keys. `source` names the file in errors. Raises ConfigError."""
+    check_nesting(text, source)
+    try:
+        return tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigError([_syntax_problem(text, source, error)]) from None
+    except (
+        RecursionError
+    ):  # tomllib's own limit on the parts of a key, which `check_nesting` misses if they are quoted.
+        raise ConfigError([f"{source}: {TOO_DEEP}"]) from None
+    except ValueError:
+        raise ConfigError([f"{source}: has a number with thousands of digits; quote it if it is text"]) from None
+
+
+def _syntax_problem(text: str, source: str, error: tomllib.TOMLDecodeError) -> str:
+    """Format a syntax error as `file:line: reason`."""
+    is_at_end = error.pos >= len(error.doc)
+    line = max(1, len(text.splitlines())) if is_at_end else error.lineno
+    column = "" if is_at_end else f", column {error.colno}"
+    problem = f"{source}:{line}: is not valid TOML{column}: {error.msg[:1].lower()}{error.msg[1:]}"
+    for start, advice in _ADVICE.items():
+        if error.msg.startswith(start):
+            return f"{problem}; {advice}"
+    return problem
 
 
 def key_lines(text: str) -> dict[KeyPath, int]:

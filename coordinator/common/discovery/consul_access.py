@@ -15,6 +15,7 @@ from pathlib import Path
 
 from coordinator.common.config.addresses import check_address
 from coordinator.common.config.settings import ConsulSettings
+from coordinator.common.config.text_files import read_text
 from coordinator.common.model.errors import ConfigError
 
 _BOOLEANS = {"1": True, "t": True, "true": True, "0": False, "f": False, "false": False}
@@ -77,7 +78,7 @@ def load_access(settings: ConsulSettings, environment: Mapping[str, str]) -> Con
 def read_token(path: str) -> str:
     """Return the content of a token file, which may be empty. Raises ConfigError."""
     with _reading(f"CONSUL_HTTP_TOKEN_FILE={path}"):
-        words = Path(path).read_text(encoding="utf-8-sig").split()
+        words = read_text(Path(path)).split()
         if len(words) > 1:
             raise ValueError("it must contain only the token")
         return "".join(words)
@@ -117,6 +118,8 @@ def _boolean(variables: Mapping[str, str], name: str, *, default: bool) -> bool:
 def _reading(source: str) -> Iterator[None]:
     try:
         yield
+    except ConfigError as error:
+        raise ConfigError([f"cannot load {source}: {error}"]) from None
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         raise ConfigError([f"cannot load {source}: {reason}; correct the variable or the file"]) from None

@@ -15,6 +15,7 @@ from coordinator.common.model.options import (
     NAME,
     NO_NUL,
     OPTIONAL_NAME,
+    PATH,
     Alias,
     Compare,
     DefaultFrom,
@@ -152,7 +153,7 @@ class CronJobSpec:
     """Variables copied from the worker's own environment: { API_KEY = "BILLING_API_KEY" }."""
     timeout_s: Annotated[float, Range(0.1, 30 * DAY_S)] = 300.0
     """Stop a run that takes longer."""
-    working_directory: Annotated[str, NO_NUL] = ""
+    working_directory: Annotated[str, PATH] = ""
     """Working directory, absolute or relative to the worker's. "~" is the home of the job's user."""
     user: Annotated[str, NO_NUL] = ""
     """Operating system user to run as; empty for the worker's own. Switching requires a worker running as root.

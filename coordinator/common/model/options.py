@@ -15,7 +15,7 @@ which only uses settings does not pay for importing pydantic.
 
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -87,8 +87,38 @@ URL_PATH = r"([/?][^\s@#]*)?"
 NAME = matches(_ID, f"is not a valid name; {_ID_ADVICE}")
 OPTIONAL_NAME = matches(f"({_ID})?", f"is not a valid name; {_ID_ADVICE}")
 IMPORT_PATH = matches(f"({_DOTTED_NAME}:{_DOTTED_NAME})?", 'is not an import path; use "package.module:name"')
-DIRECTORY = matches(r"\s*[^\s\0][^\0]*", "is not a directory; use a non-empty path without NUL characters")
+DIRECTORY = matches(r"(?s)\s*\S.*", "is not a directory; use a non-empty path")
 NO_NUL = matches(r"[^\0]*", "contains a NUL character; remove it")
+
+BACKSLASH_ADVICE = "in double quotes a backslash begins an escape, so put a Windows path in single quotes"
+_CONTROL = r"[\x00-\x1f\x7f-\x9f\u2028\u2029]"
+r"""YAML makes the last two from \L and \P, as in "C:\Program Files"."""
+
+
+def check_path(path: str) -> str | None:
+    """Return a message if a path or a program's name has a control character, else None."""
+    control = re.search(_CONTROL, path)
+    if control is None:
+        return None
+    # The value does not show it: a tab is displayed as the escape that it came from.
+    return f"has the control character U+{ord(control[0]):04X}; {BACKSLASH_ADVICE}"
+
+
+def check_argument(value: str) -> str | None:
+    """Apply `check_path` to an argument or a variable only if it begins with a drive. Others may have several lines."""
+    return check_path(value) if re.match(rf"(--?[\w-]+=)?[A-Za-z]:{_CONTROL}", value) else None
+
+
+def check_command(command: Sequence[str]) -> str | None:
+    """Return a message if a program's name, or a Windows path among its arguments, has a control character."""
+    for index, word in enumerate(command):
+        message = check_path(word) if index == 0 else check_argument(word)
+        if message:
+            return f"element [{index}] {message}"
+    return None
+
+
+PATH = Validator(check_path)
 
 
 @dataclass(frozen=True, slots=True)

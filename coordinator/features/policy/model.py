@@ -14,10 +14,11 @@ from typing import NamedTuple
 from coordinator.api.v1.policy_pb2 import AppliedPolicy
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.environment import apply_overrides
-from coordinator.common.config.loader import parse_toml, read_sections
+from coordinator.common.config.loader import read_sections
 from coordinator.common.config.schema import Table, format_table, to_table
 from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings, ShardScalingSettings
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.config.toml import parse_toml
 
 APPLIED_SOURCE = "the applied configuration"
 

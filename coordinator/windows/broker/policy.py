@@ -6,12 +6,12 @@ Everything that is not listed is denied. Windows has many spellings of one path,
 from __future__ import annotations
 
 import re
-import tomllib
 from collections.abc import Iterable
 from typing import Annotated, Literal, assert_never
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
+from coordinator.common.config.toml import parse_toml
 from coordinator.common.model.errors import ConfigError, Forbidden
 
 POLICY_VARIABLE = "BROKER_POLICY"
@@ -150,11 +150,9 @@ def describe_problems(error: ValidationError) -> list[str]:
     ]
 
 
-def parse_policy(content: bytes, source: str) -> BrokerPolicy:
+def parse_policy(text: str, source: str) -> BrokerPolicy:
     """Parse a TOML policy. `source` is the file name to use in errors. Raises ConfigError."""
     try:
-        return BrokerPolicy.model_validate(tomllib.loads(content.decode("utf-8-sig")))
+        return BrokerPolicy.model_validate(parse_toml(text, source))
     except ValidationError as error:
         raise ConfigError([f"{source}: {problem}" for problem in describe_problems(error)]) from None
-    except ValueError as error:
-        raise ConfigError([f"{source}: is not TOML in UTF-8: {error}"]) from None

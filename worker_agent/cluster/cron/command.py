@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import TypeAlias
 
 from coordinator.api.v1 import session_pb2, types_pb2
+from coordinator.common.config.decoding import LIBRARY_DIRECTORY
 from coordinator.common.model import WallMs
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from coordinator.common.schedule.parser import format_wall
@@ -75,6 +76,7 @@ def _options(spec: types_pb2.CronJobSpec) -> list[str]:
         "--files": str(spec.open_files_max or ""),
         "--user": spec.user,
         "--directory": spec.working_directory,
+        "--library": LIBRARY_DIRECTORY if spec.secret_files else "",
     }
     options = [(name, value) for name, value in values.items() if value]
     options += [("--secret", f"{name}={path}") for name, path in sorted(spec.secret_files.items())]

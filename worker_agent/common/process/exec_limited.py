@@ -1,13 +1,13 @@
 """Load a run's secret files, apply its limits, user, confinement and working directory, then exec its program.
 
-    python -I -S exec_limited.py [--secret NAME=PATH]... [--memory BYTES] [--cpu SECONDS] [--files COUNT]
-        [--user NAME] [--python-file PATH]... [--directory PATH] [--hold stdin]
+    python -I -S exec_limited.py [--secret NAME=PATH]... [--library PATH] [--memory BYTES] [--cpu SECONDS]
+        [--files COUNT] [--user NAME] [--python-file PATH]... [--directory PATH] [--hold stdin]
         [--confine mounts|landlock] [--hide PATH]... [--read-only PATH]... [--own PATH] [--show PATH] [--join PID]
         -- PROGRAM [ARGUMENT...]
 
-Handler processes and jobs start through this script if they use one of these options. It imports no third-party
-package and adds about 15 ms, or 35 ms with confinement. On failure it prints one line that starts with
-`error_prefix()` and exits with status 127, like a shell.
+Handler processes and jobs start through this script if they use one of these options. It adds about 15 ms, or 35 ms
+with confinement. The only third-party package that it imports is the decoder of secret files, from `--library`. On
+failure it prints one line that starts with `error_prefix()` and exits with status 127, like a shell.
 
 Order rules:
 - Secret files are read here, so that a hung mount blocks the run and not the agent. They are read before the user
@@ -62,16 +62,40 @@ def command_line(options: list[str], program: list[str]) -> list[str]:
     return [sys.executable, *flags, __file__, *options, "--", *program]
 
 
-def load_secret(name: str, path: str) -> None:
-    """Set an environment variable to the contents of a file, without trailing newlines."""
+def find_own_package() -> None:
+    """Make this project importable. -I and -S leave it off the path."""
+    sys.path.append(__file__.rsplit(os.sep, 4)[0])
+
+
+def load_secrets(sources: list[str], library_directory: str) -> None:
+    """For each NAME=PATH, set a variable to the text of the file, without trailing newlines."""
+    find_own_package()
+    sys.path.append(library_directory)
+    own_names = set(os.environ)
+    from coordinator.common.config.decoding import UndecodableText, decode_secret
+
+    for name in set(os.environ) - own_names:  # Importing `coordinator` sets defaults for gRPC, which are not the job's.
+        del os.environ[name]
+    for source in sources:
+        name, path = source.split("=", 1)
+        try:
+            text = decode_secret(read_secret(name, path), path)
+        except UndecodableText as error:
+            raise SetupError(f"secret_files.{name}: {error}") from None
+        # The job gets UTF-8 in every locale.
+        os.environ[name] = os.fsdecode(text.rstrip("\r\n").encode())
+
+
+def read_secret(name: str, path: str) -> bytes:
+    """Return the bytes of a secret file."""
     try:
         with open(path, "rb") as file:
-            value = file.read(SECRET_BYTES_MAX + 1)
+            data = file.read(SECRET_BYTES_MAX + 1)
     except OSError as error:
         raise SetupError(f"secret_files.{name}: cannot read {path!r}: {error.strerror}") from None
-    if len(value) > SECRET_BYTES_MAX or b"\0" in value:
-        raise SetupError(f"secret_files.{name}: {path!r} must have at most {SECRET_BYTES_MAX} bytes and no NUL byte")
-    os.environ[name] = os.fsdecode(value.rstrip(b"\r\n"))
+    if len(data) > SECRET_BYTES_MAX:
+        raise SetupError(f"secret_files.{name}: {path!r} must have at most {SECRET_BYTES_MAX} bytes")
+    return data
 
 
 def set_limits(options: dict[str, str]) -> None:
@@ -113,7 +137,7 @@ def switch_user(name: str) -> None:
 
 def confine(pairs: list[tuple[str, str]], options: dict[str, str]) -> None:
     """Confine this process, and switch to the user in `options`, if any."""
-    sys.path.append(__file__.rsplit(os.sep, 4)[0])  # -I and -S leave this package off the path.
+    find_own_package()
     from worker_agent.common.process.restrictions import landlock, mounts
 
     kinds = ("hide", "read-only", "own", "show")
@@ -146,9 +170,8 @@ def prepare(arguments: list[str]) -> dict[str, str]:
     """Apply the `--name value` options to this process, and return them. Raises SetupError."""
     pairs = [(name.removeprefix("--"), value) for name, value in zip(arguments[::2], arguments[1::2], strict=True)]
     options = dict(pairs)
-    for name, value in pairs:
-        if name == "secret":
-            load_secret(*value.split("=", 1))
+    if "secret" in options:
+        load_secrets([value for name, value in pairs if name == "secret"], options["library"])
     if sys.platform != "win32":
         set_limits(options)
     if "confine" in options:

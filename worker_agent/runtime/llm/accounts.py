@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 from coordinator.common.config.environment import REPLACED_URL_VARIABLE, STAND_IN_URL_VARIABLE
 from coordinator.common.config.sdk import LlmSettings
+from coordinator.common.config.text_files import read_text
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.providers import (
     ANTHROPIC,
@@ -225,9 +226,9 @@ class Accounts:
         if not path:
             return self._settings.api_key or self._key_in_environment(provider)
         try:
-            return Path(path).read_text("utf-8-sig", errors="replace")
-        except OSError as error:
-            raise ConfigError([f"cannot read llm.api_key_file {path}: {error.strerror}"]) from None
+            return read_text(Path(path))
+        except ConfigError as error:
+            raise ConfigError([f"cannot read llm.api_key_file {error}"]) from None
 
     def _key_in_environment(self, provider: Provider) -> str:
         keys = (self._environment.get(name, "") for name in provider.key_variables)

@@ -6,7 +6,7 @@ from typing import Annotated
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.sections.blobs import S3_URL_PATTERN
 from coordinator.common.config.toml import KeyPath
-from coordinator.common.model.options import DAY_S, Range, matches
+from coordinator.common.model.options import DAY_S, PATH, Range, matches
 
 LOCATION = matches(
     rf"|(/|\\\\|[A-Za-z]:[/\\]).*|{S3_URL_PATTERN}",
@@ -22,7 +22,7 @@ class BackupSettings:
     """Scheduled backups. Only masters that have a `url` take them. They include the CA's key and the configuration.
     `clusterctl config apply` changes `interval_s` and `keep` without a restart."""
 
-    url: Annotated[str, LOCATION] = field(default="", repr=False)
+    url: Annotated[str, PATH, LOCATION] = field(default="", repr=False)
     """The absolute path of an existing directory, or a bucket in the form of `blobs.url`; empty if this master takes
     no backups."""
     recipients: Annotated[tuple[str, ...], PUBLIC_KEY] = field(default=(), repr=False)

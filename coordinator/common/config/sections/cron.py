@@ -7,7 +7,7 @@ from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.toml import KeyPath
 from coordinator.common.model.cron import REDACTED, CronJobSpec
 from coordinator.common.model.keys import KEY_BYTES_MAX
-from coordinator.common.model.options import Range, parse_json_object
+from coordinator.common.model.options import Range, check_argument, check_command, check_path, parse_json_object
 from coordinator.common.schedule.parser import schedule_error, split_zone, zone_error
 
 _PROCESS_OPTIONS = (
@@ -79,6 +79,8 @@ def check_job(job: CronJobSpec, report: Report, path: KeyPath) -> None:
         report.reject(command, "leaves nothing to run; set command, python or task", python)
     elif job.command and (not job.command[0] or "\0" in "".join(job.command)):
         report.reject(command, "must start with a program name and contain no NUL characters")
+    elif message := check_command(job.command):
+        report.reject(command, message)
     _check_task(job, report, path)
     if any(not name for name, _ in job.required_labels):
         report.reject((*path, "required_labels"), "has an empty label name; use the name of a worker label")
@@ -93,6 +95,8 @@ def check_job(job: CronJobSpec, report: Report, path: KeyPath) -> None:
                 report.reject(variable, f"is also set in {sources[name]}; remove one of them")
             elif not value and key != "environment":
                 report.reject(variable, "is empty; name the file or variable on the worker")
+            elif message := (check_path(value) if key == "secret_files" else check_argument(value)):
+                report.reject(variable, message)
 
 
 def _check_task(job: CronJobSpec, report: Report, path: KeyPath) -> None:

@@ -5,7 +5,9 @@ from typing import Annotated, Literal
 
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.toml import KeyPath
-from coordinator.common.model.options import IMPORT_PATH, Range, StringMap, TableName
+from coordinator.common.model.options import IMPORT_PATH, Range, StringMap, TableName, check_command
+
+_COMMANDS = ["start_command", "stop_command", "list_command"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,11 +41,14 @@ class ProvisionerSettings:
     """For kind "command": prints the id of each instance of $WORKER_AGENT_POOL, one per line."""
 
     def check(self, report: Report, path: KeyPath) -> None:
-        """Require the options that the platform needs."""
+        """Require the options that the platform needs, and check the commands."""
+        for key in _COMMANDS:
+            if message := check_command(getattr(self, key)):
+                report.reject((*path, key), message)
         required = {
             "kubernetes": [] if self.pod_template else ["image"],
             "docker": ["image"],
-            "command": ["start_command", "stop_command", "list_command"],
+            "command": _COMMANDS,
         }
         if missing := [name for name in required.get(self.kind, []) if not getattr(self, name)]:
             report.reject((*path, "kind"), f"needs more options; set {', '.join(missing)}")
@@ -59,3 +64,8 @@ class ShardProvisionerSettings:
     its own WORKER_AGENT_* variables, and exits. It runs without a shell."""
     start_timeout_s: Annotated[float, Range(1, 3600)] = 600.0
     """A worker that has not joined after this long has failed to start. This is also its join token's lifetime."""
+
+    def check(self, report: Report, path: KeyPath) -> None:
+        """Check the command."""
+        if message := check_command(self.start_command):
+            report.reject((*path, "start_command"), message)

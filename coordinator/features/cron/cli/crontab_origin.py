@@ -12,8 +12,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
+from coordinator.common.config.text_files import decode_text
 from coordinator.common.model.cron import local_hostname
-from coordinator.common.model.errors import InvalidRequest
+from coordinator.common.model.errors import ConfigError, InvalidRequest
 from coordinator.common.schedule.parser import zone_error
 from coordinator.features.cron.importing import names
 from coordinator.features.cron.importing.crontab import CRON_PATH, USER_NAME, Origin
@@ -115,10 +116,10 @@ def _find_set(path: str, *, host: str, user: str | None, is_local: bool) -> str:
 def _read_own_crontab() -> str | None:
     """Return what `crontab -l` prints, or None if this account has no crontab."""
     try:
-        listed = subprocess.run(["crontab", "-l"], capture_output=True, encoding="utf-8-sig", check=True)
-    except OSError, UnicodeDecodeError, subprocess.CalledProcessError:
+        listed = subprocess.run(["crontab", "-l"], capture_output=True, check=True)
+        return decode_text(listed.stdout, "crontab -l")
+    except OSError, ConfigError, subprocess.CalledProcessError:
         return None
-    return listed.stdout
 
 
 def _local_time_zone() -> str:

@@ -7,11 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import click
-import yaml
 
 from coordinator.common.config.schema import to_table
+from coordinator.common.config.text_files import STANDARD_INPUT, read_file_or_input
 from coordinator.common.console.output import echo, yaml_text
 from coordinator.common.console.session import Command, Session, pass_session
+from coordinator.common.console.yaml_input import parse_foreign_yaml
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.options import check_id
 from coordinator.common.schedule.parser import load_zone
@@ -72,7 +73,7 @@ def import_jobs(
         for option, value in {"--host": host, "--user": user, "--system": system, "--on": on}.items():
             if value:
                 raise InvalidRequest(f"{option} applies to crontabs, not to Kubernetes manifests; remove it")
-        conversion = _convert_manifests(text, file, time_zone or "UTC")
+        conversion = convert_manifests(parse_foreign_yaml(text, _name(file)), time_zone or "UTC")
         header = {"set": job_set} if job_set else {}
     else:
         entries = read_entries(text)
@@ -93,11 +94,7 @@ def import_jobs(
 
 
 def _read(path: Path) -> str:
-    try:
-        with click.open_file(path, encoding="utf-8-sig") as file:
-            text: str = file.read()
-    except UnicodeDecodeError:
-        raise InvalidRequest(f"{_name(path)}: not UTF-8 text; give a crontab or Kubernetes manifests") from None
+    text = read_file_or_input(path)
     # A failed `crontab -l` or `ssh` prints nothing, and that must not become a file that deletes every job.
     if not text.strip():
         raise InvalidRequest(
@@ -107,18 +104,8 @@ def _read(path: Path) -> str:
     return text
 
 
-def _convert_manifests(text: str, path: Path, time_zone: str) -> Conversion:
-    try:
-        return convert_manifests(yaml.safe_load_all(text), time_zone)
-    except yaml.YAMLError as error:
-        # The error's own message quotes the line, which may hold a secret.
-        mark = getattr(error, "problem_mark", None)
-        problem = f"invalid YAML at line {mark.line + 1}" if mark else "invalid YAML"
-        raise InvalidRequest(f"{_name(path)}: {problem}; give a crontab or Kubernetes manifests") from None
-
-
 def _name(path: Path) -> str:
-    return "standard input" if str(path) == "-" else str(path)
+    return STANDARD_INPUT if str(path) == "-" else str(path)
 
 
 def _describe(origin: Origin, placement: Placement) -> str:

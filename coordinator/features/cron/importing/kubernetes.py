@@ -75,14 +75,20 @@ def _convert(manifest: Mapping[str, Any], time_zone: str) -> tuple[CronJobSpec, 
         if "valueFrom" in variable:
             references.append(f"the variable {variable['name']} (use secret_files)")
         else:
-            variables[variable["name"]] = _expand(variable.get("value", ""), variables)
+            value = _require_string(variable.get("value", ""), f"the value of {variable['name']}")
+            variables[variable["name"]] = _expand(value, variables)
+    words = [
+        _require_string(word, f"{key}[{index}]")
+        for key in ("command", "args")
+        for index, word in enumerate(_require_list(container.pop(key, []), key))
+    ]
     name, namespace = manifest["metadata"]["name"], manifest["metadata"].get("namespace", "default")
     deadline_s = cron.pop("startingDeadlineSeconds", None)
     spec = CronJobSpec(
         id=name if namespace == "default" else f"{namespace}-{name}",
         schedule=_convert_schedule(cron.pop("schedule")),
         time_zone=cron.pop("timeZone", time_zone),
-        command=tuple(_expand(word, variables) for word in container.pop("command") + container.pop("args", [])),
+        command=tuple(_expand(word, variables) for word in words),
         environment=tuple(sorted(variables.items())),
         working_directory=container.pop("workingDir", ""),
         timeout_s=job.pop("activeDeadlineSeconds", NO_TIMEOUT_S),
@@ -95,6 +101,18 @@ def _convert(manifest: Mapping[str, Any], time_zone: str) -> tuple[CronJobSpec, 
     )
     remaining = cron | job | pod | container
     return spec, [key for key, value in remaining.items() if value and key not in _IRRELEVANT] + references
+
+
+def _require_list(value: object, field: str) -> list[object]:
+    if not isinstance(value, list):
+        raise ValueError(f"{field} is not a list; put it in brackets")
+    return value
+
+
+def _require_string(value: object, field: str) -> str:
+    if not isinstance(value, str):
+        raise ValueError(f"{field} is not a string; quote it")
+    return value
 
 
 def _expand(text: str, variables: Mapping[str, str]) -> str:

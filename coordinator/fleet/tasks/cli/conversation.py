@@ -5,12 +5,16 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable
+from functools import cache
 
+from coordinator.common.config.text_files import read_piped_lines
 from coordinator.common.console.output import echo, json_text, multiline, safe
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.fleet.tasks.waits import parse_value
 
 _ANSWERS = {"y": "true", "yes": "true", "n": "false", "no": "false"}
+_piped_lines = cache(read_piped_lines)
+"""All reads of a pipe share one decoder, because only its first bytes have the byte order mark."""
 
 
 class ReplyPrinter:
@@ -87,9 +91,13 @@ def _parse_answer(line: str, *, takes_numbers: bool) -> str:
 
 
 def read_line(prompt: str) -> str:
-    """Read a line of standard input, with a prompt if a person types it. Raises EOFError."""
-    if sys.stdin.isatty() and sys.stdout.isatty():
+    """Read a line of standard input, with a prompt if a person types it. Raises EOFError or ConfigError."""
+    if not sys.stdin.isatty():
+        line = next(_piped_lines(sys.stdin.buffer), None)
+        if line is None:
+            raise EOFError
+        return line.strip()
+    if sys.stdout.isatty():
         return input(safe(prompt)).strip()
-    if sys.stdin.isatty():
-        echo(prompt, err=True, newline=False)
+    echo(prompt, err=True, newline=False)
     return input().strip()

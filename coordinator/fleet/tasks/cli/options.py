@@ -5,11 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import click
 
+from coordinator.common.config.nesting import check_nesting
+from coordinator.common.config.text_files import read_file_or_input
 from coordinator.common.console.times import parse_duration_s, period_options
+from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.options import parse_json_object
 from coordinator.fleet.tasks.model import LIST_TASKS_DEFAULT, LIST_TASKS_MAX, QUEUES
 
@@ -42,10 +46,11 @@ def parse_seconds(text: str) -> float:
 def _read_arguments(text: str) -> dict[str, Any]:
     try:
         if text.startswith("@"):
-            with click.open_file(text[1:], encoding="utf-8-sig") as file:
-                text = file.read()
+            source = text[1:]
+            text = read_file_or_input(Path(source))
+            check_nesting(text, source)
         return parse_json_object(text)
-    except (OSError, ValueError) as error:
+    except (ConfigError, ValueError) as error:
         raise click.BadParameter(str(error)) from None
 
 

@@ -20,7 +20,7 @@ from coordinator.windows.broker.policy import BrokerPolicy, Request, parse_polic
 from tools.dev.environment import ROOT
 
 GUIDE = (ROOT / "tools/docs/deploy/windows.md").read_bytes()
-POLICY = parse_policy(GUIDE.split(b'```toml title="policy.toml"')[1].split(b"```")[0], "the guide")
+POLICY = parse_policy(GUIDE.split(b'```toml title="policy.toml"')[1].split(b"```")[0].decode(), "the guide")
 
 
 @pytest.mark.parametrize(
@@ -73,13 +73,13 @@ def test_requests_cannot_escape_the_policy(call: Request) -> None:
         ("read_files = []", "read_files"),
         ("read_file = ['']", "absolute path"),
         (r"commands.a.program = 'C:\a.bat'", "exe file"),
-        ("[", "not TOML"),
+        ("[", "not valid TOML"),
     ],
 )
 def test_invalid_policies(text: str, problem: str) -> None:
     """The error names the file and the mistake."""
-    with pytest.raises(ConfigError, match=f"policy.toml: .*{problem}"):
-        parse_policy(text.encode(), "policy.toml")
+    with pytest.raises(ConfigError, match=f"policy.toml:.*{problem}"):
+        parse_policy(text, "policy.toml")
 
 
 def test_counters_accumulate_fractional_rates() -> None:

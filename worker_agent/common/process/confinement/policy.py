@@ -8,7 +8,6 @@ import re
 import site
 import sys
 import tempfile
-import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import pairwise
@@ -19,8 +18,11 @@ import psutil
 
 import coordinator
 from coordinator.common.config.environment import CONFIG_VARIABLE
-from coordinator.common.config.loader import CONFIG_NAME
+from coordinator.common.config.loader import CONFIG_NAME, resolve_path
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
+from coordinator.common.config.text_files import read_text
+from coordinator.common.config.toml import parse_toml
+from coordinator.common.model.errors import ConfigError
 from coordinator.common.rpc.locator import CERTIFICATES_VARIABLE, state_directory
 from coordinator.common.runtime import lock
 from coordinator.common.runtime.sources import SHARED_DATA_DIRECTORIES
@@ -79,8 +81,8 @@ class DaemonFiles(NamedTuple):
         if self.is_joined:
             return _daemon_paths(self.source, Path("data"), Path("certificates"))
         document = {}
-        with suppress(OSError, ValueError):
-            document = tomllib.loads(self.source.read_text(encoding="utf-8-sig"))
+        with suppress(ConfigError):
+            document = parse_toml(read_text(self.source), str(self.source))
 
         def setting(section: str, key: str, default: str) -> str:
             table = document.get(section)
@@ -153,7 +155,9 @@ def _daemon_paths(source: Path | None, data: Path, certificates: Path) -> list[P
     paths = []
     if source is not None:
         source = source.absolute()
-        data, certificates, paths = source.parent / data, source.parent / certificates, [source]
+        data = resolve_path(source.parent, data)
+        certificates = resolve_path(source.parent, certificates)
+        paths = [source]
         if any(os.path.exists(source.parent / marker) for marker in GENERATED_MARKERS):
             paths += [source.parent, source.parent / "logs"]
         paths += filter(os.path.exists, (source.with_name(name) for name in ("master.env", "worker.env")))

@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from coordinator.api.records import TokenScope
+from coordinator.common.config.text_files import read_standard_input
 from coordinator.common.console.formatting import ahead, duration, local_time
 from coordinator.common.console.output import echo
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
@@ -92,8 +93,11 @@ def mint(session: Session, /, user: str, ttl: str, **scope: Any) -> None:
     Examples:
       clusterctl tokens mint ann --task chat < website.token
     """
-    ttl_s, stdin = parse_ttl_s(ttl), sys.stdin
-    secret = click.prompt("Service token", hide_input=True, err=True) if stdin.isatty() else stdin.readline()
+    ttl_s = parse_ttl_s(ttl)
+    if sys.stdin.isatty():
+        secret = click.prompt("Service token", hide_input=True, err=True)
+    else:
+        secret = read_standard_input().partition("\n")[0]
     token = mint_user_token(secret.strip(), user, ttl_s=ttl_s, **scope)
     session.show({"user": user, "ttl_s": ttl_s, "token": token}, lambda: token)
 

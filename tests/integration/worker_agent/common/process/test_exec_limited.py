@@ -224,7 +224,7 @@ async def test_another_user_gets_only_the_named_secrets(
     ("option", "source", "reason"),
     [
         ("secret_files", "/nowhere", "cannot read '/nowhere': No such file or directory"),
-        ("secret_files", "/dev/zero", "'/dev/zero' must have at most 65536 bytes and no NUL byte"),
+        ("secret_files", "/dev/zero", "'/dev/zero' must have at most 65536 bytes"),
         ("secret_variables", "NOT_SET", "NOT_SET is not set in the environment of worker w1"),
     ],
 )

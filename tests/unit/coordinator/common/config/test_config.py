@@ -486,9 +486,12 @@ def test_rendered_text_reads_back(complete: bool) -> None:
     config = load(EXAMPLE)
     odd = dataclasses.replace(
         config,
-        data_directory='C:\\data "1"\t\x7f',
+        data_directory='C:\\data "1"',
         discovery=DiscoverySettings(backend="consul", consul=ConsulSettings(address="[::1]:8500", token="t")),
-        workers=(WorkerSettings(id="w.1", weight=1e-1, labels=(("a b", "\n"),)), WorkerSettings(id="w2", zone="z")),
+        workers=(
+            WorkerSettings(id="w.1", weight=1e-1, labels=(("a b", "\n\t\x7f"),)),
+            WorkerSettings(id="w2", zone="z"),
+        ),
     )
     for each in (config, odd):
         assert parse(render(each, complete=complete), "cluster.toml") == each
