@@ -102,9 +102,9 @@ def _find_load(table: Table, others: Sequence[Column], times: Sequence[float]) -
     if len(named) == 1:
         return named[0]
     candidates = [column for column in others if not names.describes_request(column.name)]
-    numeric = [column for column in candidates if has_quantities(column)]
-    if len(others) == 1 and candidates and (numeric or not others[0].first):
+    if len(others) == 1 and candidates:
         return others[0]
+    numeric = [column for column in candidates if has_quantities(column)]
 
     # Requests do not arrive like clockwork, so such a file is a series whose column was not named.
     is_regular = _is_regular(times)

@@ -39,10 +39,9 @@ def is_number(text: str) -> bool:
 
 
 def has_quantities(column: Column) -> bool:
-    """Return whether the first cell that is no gap holds a number, with or without a unit."""
-    first = next((cell for cell in column.cells if cell.lower() not in _GAPS), "")
-    quantity = _QUANTITY.fullmatch(first)
-    return quantity is not None and is_number(quantity["number"])
+    """Return whether any cell holds a number, with or without a unit."""
+    quantities = filter(None, map(_QUANTITY.fullmatch, set(column.cells)))
+    return any(is_number(quantity["number"]) for quantity in quantities)
 
 
 def read_loads(column: Column, decimal_mark: str) -> Loads:

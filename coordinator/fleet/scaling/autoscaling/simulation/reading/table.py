@@ -77,7 +77,8 @@ def _parse_record(decoder: json.JSONDecoder, line: str, number: int) -> dict[str
     try:
         record = decoder.decode(line)
     except json.JSONDecodeError as error:
-        raise TraceError(number, f"invalid JSON Lines at character {error.pos + 1}: {error.msg}; {remedy}") from None
+        found = line[error.pos :].strip()[:30]
+        raise TraceError(number, f"invalid JSON Lines at {found!r}: {error.msg}; {remedy}") from None
     except RecursionError:
         raise TraceError(number, "invalid JSON Lines: nested too deeply; delete the nested fields") from None
     if not record or not isinstance(record, dict):

@@ -126,6 +126,7 @@ REFUSED = {
     "a status for a time": (rows("", '{{"status": 200, "size": {1}}}'), '2: no column is named "time"'),
     "a status for a load": (rows("time,status", loads=[200, 200, 404]), "1: choose one of status"),
     "samples with gaps": (rows("t,a,b", "{},{},{}", times=[0, 60, 180]), "1: choose one of a, b"),
+    "a bad first load": (rows("t,gpt", times=[0, 7, 30], loads=["#DIV/0!", 1, 2]), "2: invalid load '#DIV/0!'"),
     "a total": (rows("time,value") + "Total,1520", "5: invalid time 'Total'.*delete rows"),
     "no such day": (rows("", times=["2026-02-30", *HOURS[1:]]), "2: invalid time '2026-02-30'"),
     "both orders": (rows("time,value", times=["13/03/2026", "03/14/2026", "03/15/2026"]), "3: invalid time"),
