@@ -28,13 +28,14 @@ _TEXT_PART = re.compile(r"word/(document\d*|footnotes|endnotes)\.xml")
 _REMOVALS = ("del", "moveFrom")
 
 
-def word_text(content: bytes) -> str:
-    """Convert a file. Raises an exception of any type if it is damaged or encrypted."""
+def word_text(content: bytes, chars_max: int) -> str:
+    """Convert a file, to beyond `chars_max`. Raises an exception of any type if it is damaged or encrypted."""
     archive = ZipFile(io.BytesIO(content))
     styles = _by_id(read_part(archive, "word/styles.xml"), "style", "styleId")
     lists = _by_id(read_part(archive, "word/numbering.xml"), "num", "numId")
     parts = {name: read_part(archive, name) for name in archive.namelist() if _TEXT_PART.fullmatch(name)}
     for root in parts.values():
+        _drop_excess(root, chars_max)
         _accept_removals(root)
         _spell_out_characters(root)
         _join_lists(root, lists, styles)
@@ -44,6 +45,19 @@ def word_text(content: bytes) -> str:
 
 def _by_id(root: Element, name: str, id_name: str) -> dict[str, Element]:
     return {attribute(each, id_name): each for each in root.findall(qualified(name, like=root))}
+
+
+def _drop_excess(root: Element, chars_max: int) -> None:
+    """Drop what cannot be printed, so that a book is not lost to the limit on CPU time."""
+    body = descendant(root, "body")
+    if body is None:
+        return
+    chars_left = 2 * chars_max  # Moved text and text boxes are in the file twice.
+    for index, block in enumerate(body):
+        if chars_left < 0:
+            del body[index:]
+            return
+        chars_left -= sum(len(each.text or "") for each in block.iter(qualified("t", like=root)))
 
 
 def _accept_removals(root: Element) -> None:
@@ -123,5 +137,10 @@ def _set_list_id(paragraph: Element, list_id: str) -> None:
     element.set(qualified("val", like=element), list_id)
 
 
+def main(chars_max: int) -> int:
+    """Return the exit status, which is 0 only if the whole text was printed."""
+    return print_text(word_text(sys.stdin.buffer.read(), chars_max), chars_max)
+
+
 if __name__ == "__main__":
-    sys.exit(print_text(word_text(sys.stdin.buffer.read()), int(sys.argv[1])))
+    sys.exit(main(int(sys.argv[1])))

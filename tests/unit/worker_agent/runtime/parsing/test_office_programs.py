@@ -27,7 +27,7 @@ NUMBERING = (
 
 
 def word_lines(*blocks: str, **parts: str) -> list[str]:
-    text = word_text(word_file("".join(blocks), styles=STYLES, numbering=NUMBERING, **parts))
+    text = word_text(word_file("".join(blocks), styles=STYLES, numbering=NUMBERING, **parts), 1_000)
     return [line.strip() for line in text.splitlines() if line]
 
 
@@ -93,6 +93,11 @@ def test_a_text_box_is_read() -> None:
     box = f"<w:drawing><wps:txbx><w:txbxContent>{paragraph('Urgent')}</w:txbxContent></wps:txbx></w:drawing>"
     choice = f'<mc:AlternateContent><mc:Choice Requires="wps">{box}</mc:Choice></mc:AlternateContent>'
     assert word_lines(paragraph(f"<w:r>{choice}</w:r>")) == ["Urgent"]
+
+
+def test_only_the_start_of_a_book_is_converted() -> None:
+    """It is still longer than the limit, so that the model is told of the rest."""
+    assert 1_000 < len(word_text(word_file(paragraph("Once upon a time.") * 1_000), 1_000)) < 3_000
 
 
 def test_cells_read_as_excel_shows_them() -> None:
