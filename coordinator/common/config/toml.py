@@ -7,6 +7,7 @@ from collections import Counter
 from typing import Any
 
 from coordinator.common.config.nesting import TOO_DEEP, check_nesting
+from coordinator.common.config.pasted_text import pasted_text_advice
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.options import BACKSLASH_ADVICE
 
@@ -54,9 +55,11 @@ def parse_toml(text: str, source: str) -> dict[str, Any]:
 def _syntax_problem(text: str, source: str, error: tomllib.TOMLDecodeError) -> str:
     """Format a syntax error as `file:line: reason`."""
     is_at_end = error.pos >= len(error.doc)
-    line = max(1, len(text.splitlines())) if is_at_end else error.lineno
+    line = text.removesuffix("\n").count("\n") + 1 if is_at_end else error.lineno
     column = "" if is_at_end else f", column {error.colno}"
     problem = f"{source}:{line}: is not valid TOML{column}: {error.msg[:1].lower()}{error.msg[1:]}"
+    if advice := pasted_text_advice(text.split("\n")[line - 1]):
+        return f"{problem}; {advice}"
     for start, advice in _ADVICE.items():
         if error.msg.startswith(start):
             return f"{problem}; {advice}"

@@ -10,6 +10,7 @@ from typing import Any
 import yaml
 
 from coordinator.common.config.nesting import NESTING_MAX, TOO_DEEP
+from coordinator.common.config.pasted_text import pasted_text_advice
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.options import BACKSLASH_ADVICE
 
@@ -109,6 +110,11 @@ def _explaining(text: str, source: str) -> Iterator[None]:
 
 def _problem(error: yaml.MarkedYAMLError, text: str) -> str:
     problem = ", ".join(filter(None, (error.context, error.problem)))
+    if error.problem_mark:
+        # A colon that no space follows continues a plain value, so the parser may fail only on the next line.
+        end = error.problem_mark.line + 1
+        if advice := pasted_text_advice("\n".join(text.split("\n")[max(0, end - 2) : end])):
+            return advice
     if r"'\t'" in problem:
         return "YAML allows no tab there; use spaces"
     if "escape" in problem and error.context == "while scanning a double-quoted scalar":

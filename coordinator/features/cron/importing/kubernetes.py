@@ -32,7 +32,9 @@ def convert_manifests(documents: Iterable[Any], time_zone: str) -> Conversion:
     for number, manifest in enumerate(manifests, start=1):
         location = f"manifest {number}"
         try:
-            name, namespace = manifest["metadata"]["name"], manifest["metadata"].get("namespace")
+            metadata = manifest["metadata"] or {}
+            name = _require_string(metadata.get("name"), "metadata.name")
+            namespace = metadata.get("namespace")
             location = f"{manifest['kind']} {f'{namespace}/' if namespace else ''}{name}"
             job, ignored = _convert(manifest, time_zone)
             conversion.add(location, job)
@@ -84,9 +86,12 @@ def _convert(manifest: Mapping[str, Any], time_zone: str) -> tuple[CronJobSpec, 
     ]
     name, namespace = manifest["metadata"]["name"], manifest["metadata"].get("namespace", "default")
     deadline_s = cron.pop("startingDeadlineSeconds", None)
+    retries = job.pop("backoffLimit", 6)
+    if not isinstance(retries, int):
+        raise ValueError("backoffLimit is not an integer; write it without quotes")
     spec = CronJobSpec(
         id=name if namespace == "default" else f"{namespace}-{name}",
-        schedule=_convert_schedule(cron.pop("schedule")),
+        schedule=_convert_schedule(_require_string(cron.pop("schedule"), "spec.schedule")),
         time_zone=cron.pop("timeZone", time_zone),
         command=tuple(_expand(word, variables) for word in words),
         environment=tuple(sorted(variables.items())),
@@ -96,7 +101,7 @@ def _convert(manifest: Mapping[str, Any], time_zone: str) -> tuple[CronJobSpec, 
         catch_up=CatchUpPolicy.NONE if deadline_s else CatchUpPolicy.LATEST,
         start_deadline_s=deadline_s or 60.0,
         retry=RetryPolicy.ON_FAILURE,
-        attempts_max=job.pop("backoffLimit", 6) + 1,
+        attempts_max=retries + 1,
         retry_backoff_s=10.0,
     )
     remaining = cron | job | pod | container
@@ -110,6 +115,8 @@ def _require_list(value: object, field: str) -> list[object]:
 
 
 def _require_string(value: object, field: str) -> str:
+    if value is None:
+        raise ValueError(f"{field} is missing or null; give it a value")
     if not isinstance(value, str):
         raise ValueError(f"{field} is not a string; quote it")
     return value

@@ -10,8 +10,8 @@ from typing import Any
 
 import click
 
-from coordinator.common.config.nesting import check_nesting
-from coordinator.common.config.text_files import read_file_or_input
+from coordinator.common.config.text_files import STANDARD_INPUT, read_file_or_input
+from coordinator.common.console.documents import parse_json
 from coordinator.common.console.times import parse_duration_s, period_options
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.options import parse_json_object
@@ -48,7 +48,7 @@ def _read_arguments(text: str) -> dict[str, Any]:
         if text.startswith("@"):
             source = text[1:]
             text = read_file_or_input(Path(source))
-            check_nesting(text, source)
+            parse_json(text, STANDARD_INPUT if source == "-" else source)  # Its errors name the file and the line.
         return parse_json_object(text)
     except (ConfigError, ValueError) as error:
         raise click.BadParameter(str(error)) from None

@@ -29,6 +29,7 @@ from coordinator.features.cron.cli.job_file import load_jobs
 from coordinator.fleet.monitoring.alerts.cli.rule_file import load_rules
 from coordinator.fleet.tasks.cli.conversation import read_line
 from coordinator.fleet.tasks.cli.options import _read_arguments
+from tools.dev.environment import ROOT
 from worker_agent.cluster.cron.command import build_arguments
 from worker_agent.common.process.confinement.policy import DaemonFiles
 from worker_agent.runtime.llm.accounts import Accounts
@@ -163,6 +164,13 @@ def test_other_encodings_are_refused_with_the_source_and_the_remedy(tmp_path, na
         assert "hunter" not in message
 
 
+def test_no_module_decodes_files_by_itself():
+    """Only the one reader knows about marks, so that all inputs have one policy."""
+    sources = [path for path in (ROOT / "coordinator").rglob("*.py") if "_pb2" not in path.name]
+    own_reader = re.compile(r"utf.8.sig|BOM_UTF|click\.open_file|import webencodings")
+    assert [path.name for path in sources if own_reader.search(path.read_text("utf-8"))] == ["decoding.py"]
+
+
 def test_a_secret_keeps_its_inner_line_ends(tmp_path):
     """A secret is an exact value, and its limit does not depend on its encoding."""
     path = tmp_path / "secret"
@@ -231,6 +239,10 @@ def test_a_mistake_in_yaml_is_named_with_its_remedy(tmp_path, line, expected):
         ("manifest.yaml", MANIFEST.replace("ARGUMENT", "2026-02-30"), import_manifests, "line 5: .*quote it"),
         ("manifest.yaml", MANIFEST.replace("ARGUMENT", "no"), import_manifests, r"args\[0\] .*quote it"),
         ("cluster.toml", MASTER + r'cluster.data_directory = "C:\Users"', load, "cluster.toml:2: .*single quotes"),
+        ("jobs.yaml", "```yaml\nid: a\n```\n", load_jobs, "line 1.*Markdown fence"),
+        ("jobs.yaml", "id:\xa0a\nschedule: b\n", load_jobs, "no-break space"),
+        ("jobs.toml", 'id =\xa0"a"\n', load_jobs, "jobs.toml:1: .*no-break space"),
+        ("arguments.json", "// a\n{}", arguments, "arguments.json: .*line 1.*no comments"),
         ("a.env", "A=1\n\ufeffB=2\n", read_env_file, "line 2: .*byte order mark"),
     ],
     ids=lambda value: value[:20] if isinstance(value, str) else "",

@@ -10,8 +10,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
+from coordinator.common.config.text_files import read_text
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.runtime.text_files import read_text
 from coordinator.fleet.scaling.autoscaling.simulation.reading.columns import find_load_column, find_time_columns, join
 from coordinator.fleet.scaling.autoscaling.simulation.reading.model import Column, TraceError
 from coordinator.fleet.scaling.autoscaling.simulation.reading.numbers import read_loads
