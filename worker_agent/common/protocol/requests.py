@@ -262,6 +262,7 @@ class JournalEntry(msgspec.Struct, frozen=True, array_like=True):
     """One row of a task's journal. Output and retraction entries share one numbering, which starts at 1.
 
     An event is stored in a thread instead, together with the entry before it. Its key and value are a ThreadChange's.
+    An event with a name only announces that step of a turn.
     """
 
     kind: EntryKind
