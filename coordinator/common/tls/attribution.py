@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
+from typing import Any
 from urllib.parse import quote
 
 from coordinator.common.runtime.variables import setting
@@ -21,6 +22,6 @@ def acting_for(token_name: str) -> AbstractContextManager[None]:
     return setting(_token_name, token_name)
 
 
-def call_options() -> dict[str, tuple[tuple[str, str]]]:
+def call_options() -> dict[str, Any]:
     """Return the keyword arguments that attribute a gRPC call. They are empty outside `acting_for`."""
     return {"metadata": ((TOKEN_METADATA, quote(name)),)} if (name := _token_name.get()) else {}

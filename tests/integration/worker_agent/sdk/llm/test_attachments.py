@@ -178,6 +178,7 @@ async def test_a_long_image_is_shrunk_and_keeps_its_look(mode: str, value: int, 
     ("text", "encoding"),
     [
         ("name;price\nCafé;5 €\nMüller;3\n", "cp1252"),
+        ("1,2\n" * 20_000 + "Peña,São Paulo\n", "cp1252"),
         ("item,cost\ntea,£5\n", "cp1252"),
         ('<?xml version="1.0" encoding="ISO-8859-15"?><a>5 €</a>', "iso8859-15"),
         ("2026-01-23,CARD PAYMENT,Paweł,Łódź,34.50\n" * 100, "cp1250"),
