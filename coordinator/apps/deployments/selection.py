@@ -12,6 +12,7 @@ For each path, the first rule that matches decides:
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from collections.abc import Collection, Iterator, Sequence
 from enum import Enum
@@ -20,7 +21,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from coordinator.common.config.text_files import read_text
+from coordinator.common.config.text_files import decode_text
 from coordinator.common.model.errors import ConfigError, DefiniteError
 from coordinator.common.model.extras import requires_extra
 
@@ -239,8 +240,10 @@ def _ignore_files_above(root: Path, repository: Path, names: Sequence[str]) -> l
 
 def _read_ignore_files(directory: Path, names: Sequence[str]) -> Iterator[_IgnoreFile]:
     for path in filter(Path.is_file, (directory / name for name in names)):
+        # Git takes a comment in any encoding, and the file may belong to the repository around the app.
+        without_comments = re.sub(rb"(?m)^#.*", b"", path.read_bytes())
         try:
-            lines = read_text(path).splitlines()
+            lines = decode_text(without_comments, str(path)).splitlines()
         except ConfigError as error:
             raise CannotPack(str(error)) from None
         negations = [line.removeprefix("!").rstrip() for line in lines if line.startswith("!")]

@@ -8,7 +8,7 @@ import re
 from coordinator.common.model.errors import ConfigError
 
 NESTING_MAX = 200
-"""A task's arguments have the same limit, and they may come from a file."""
+"""It is also the limit for a task's arguments, because pydantic parses no deeper JSON. The outer value is level 1."""
 TOO_DEEP = f"is nested more than {NESTING_MAX} levels deep; remove some levels"
 
 _TOKEN = re.compile(

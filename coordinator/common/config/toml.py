@@ -44,9 +44,8 @@ def parse_toml(text: str, source: str) -> dict[str, Any]:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise ConfigError([_syntax_problem(text, source, error)]) from None
-    except (
-        RecursionError
-    ):  # tomllib's own limit on the parts of a key, which `check_nesting` misses if they are quoted.
+    except RecursionError:
+        # tomllib's own limit on the parts of a key, which `check_nesting` misses if they are quoted.
         raise ConfigError([f"{source}: {TOO_DEEP}"]) from None
     except ValueError:
         raise ConfigError([f"{source}: has a number with thousands of digits; quote it if it is text"]) from None

@@ -93,6 +93,14 @@ NO_NUL = matches(r"[^\0]*", "contains a NUL character; remove it")
 BACKSLASH_ADVICE = "in double quotes a backslash begins an escape, so put a Windows path in single quotes"
 _CONTROL = r"[\x00-\x1f\x7f-\x9f\u2028\u2029]"
 r"""YAML makes the last two from \L and \P, as in "C:\Program Files"."""
+_DAMAGED_WINDOWS_PATH = re.compile(
+    rf"""
+    (--?[\w-]+=)? ([A-Za-z]:|\.\.?)
+    ( {_CONTROL} \w              # As from "C:\tools", but not from the format "Q:\n%s".
+    | \\ .* (?!\n) {_CONTROL}    # Only the first backslash was doubled. A line feed may end a script's line.
+    )""",
+    re.VERBOSE,
+)
 
 
 def check_path(path: str) -> str | None:
@@ -105,8 +113,8 @@ def check_path(path: str) -> str | None:
 
 
 def check_argument(value: str) -> str | None:
-    """Apply `check_path` to an argument or a variable only if it begins with a drive. Others may have several lines."""
-    return check_path(value) if re.match(rf"(--?[\w-]+=)?[A-Za-z]:{_CONTROL}", value) else None
+    """Apply `check_path` to an argument or a variable only if it is a Windows path. Others may have several lines."""
+    return check_path(value) if _DAMAGED_WINDOWS_PATH.match(value) else None
 
 
 def check_command(command: Sequence[str]) -> str | None:

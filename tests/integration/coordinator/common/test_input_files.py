@@ -216,6 +216,8 @@ def test_a_piped_line_is_read_before_the_pipe_closes():
         ),
         (r'command: ["C:\Programs\a.exe"]', r"U\+2029"),
         (r'command: [a, "--to=D:\backup"]', r"element \[1\] has the control character U\+0008"),
+        (r'command: [a, "C:\\Scripts\backup.ps1"]', r"element \[1\] .*U\+0008"),
+        (r'command: [a, ".\tools\run.py"]', r"element \[1\] .*U\+0009"),
         (r'working_directory: "work\new"', r"working_directory .*U\+000A"),
         (r'secret_files: {KEY: "keys\first"}', r"secret_files.KEY .*U\+000C"),
         (r'environment: {DIR: "C:\temp"}', r"environment.DIR .*U\+0009"),
@@ -307,6 +309,14 @@ def test_other_values_may_have_control_characters(tmp_path):
     path = tmp_path / "jobs.yaml"
     path.write_text(JOB + r"""command: ['C:\tools\python.exe', -c, "if a==b:\n\tpass"]""")
     assert first_command(path) == (r"C:\tools\python.exe", "-c", "if a==b:\n\tpass")
+    path.write_text(JOB + r"""command: [printf, "Q:\n%s", ".\\a.ps1\nexit"]""")
+    assert first_command(path) == ("printf", "Q:\n%s", ".\\a.ps1\nexit")
+
+
+def test_an_ignore_file_may_have_a_comment_in_any_encoding(tmp_path):
+    """Git takes it too."""
+    (tmp_path / ".gitignore").write_bytes("# Entwürfe\r\n!a\r\n".encode("cp1252"))
+    assert next(_read_ignore_files(tmp_path, [".gitignore"])).negations == ["a"]
 
 
 @pytest.mark.parametrize("value", [r'"C:\tools\new"', r'".\temp"', r'"tools\bin"', r"'\\server\share'"])
