@@ -165,11 +165,10 @@ def simulate(
         path,
         column=column or "",
         time_column=time_column or "",
-        time_format=time_format or "",
+        time_format="milliseconds" if time_ms else time_format or "",
         decimal_mark=decimal_mark or "",
         is_request_log=requests,
         service_s=service_s,
-        is_ms=time_ms,
     )
     if peak:
         trace = trace.scaled_to(peak * workload.tasks_each)

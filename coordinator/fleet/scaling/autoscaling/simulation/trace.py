@@ -65,18 +65,16 @@ def read_trace(
     decimal_mark: str = "",
     is_request_log: bool = False,
     service_s: float = 2.0,
-    is_ms: bool = False,
 ) -> Trace:
     """Read a trace. The options are needed only where the file is ambiguous.
 
     Args:
         column: The name or number of the column with the load.
         time_column: The name or number of the column with the time.
-        time_format: One of TIME_FORMATS.
+        time_format: One of TIME_FORMATS, or "milliseconds".
         decimal_mark: One of DECIMAL_MARKS.
         is_request_log: Count rows as requests, whatever the columns are.
         service_s: How long each request of a log occupies a slot.
-        is_ms: Numeric times are milliseconds, however small.
 
     Raises:
         ConfigError: The file cannot be read or decoded.
@@ -86,7 +84,7 @@ def read_trace(
         table = read_table(read_text(path))
         time_columns = find_time_columns(table, time_column)
         time_cells = join(time_columns)
-        times = read_times(time_cells, time_format="milliseconds" if is_ms else time_format, decimal_mark=decimal_mark)
+        times = read_times(time_cells, time_format=time_format, decimal_mark=decimal_mark)
         time_labels = " and ".join(f"'{each.label}'" for each in time_columns)
         time_note = f"Time: column {time_labels}, as {times.notation}."
         load = None
@@ -99,12 +97,8 @@ def read_trace(
         samples = _in_order(time_cells, times.seconds, loads.values)
     except TraceError as error:
         raise InvalidRequest(f"{path}:{error}") from None
-    gaps = sum(map(math.isnan, loads.values))
-    source = f"{len(samples) - gaps:,} samples"
-    if gaps:
-        source += f" and {gaps:,} without a value"
     trace = _from_samples(samples)
-    return replace(trace, source=source, columns=f"{time_note} Load: column '{load.label}'.", unit=loads.unit)
+    return replace(trace, columns=f"{time_note} Load: column '{load.label}'.", unit=loads.unit)
 
 
 def _in_order(column: Column, times: Sequence[float], values: Sequence[float]) -> list[_Sample]:
@@ -124,7 +118,6 @@ def _in_order(column: Column, times: Sequence[float], values: Sequence[float]) -
 def _from_samples(samples: Sequence[_Sample]) -> Trace:
     """Put the samples on regular steps that are short enough for the closest ones.
 
-    A sample lasts until the next. If that one is missing, it lasts for the usual interval, and a gap follows.
     Where samples share a step, the highest counts, so that no peak is lost.
     """
     intervals = [later.time_s - earlier.time_s for earlier, later in itertools.pairwise(samples)]
@@ -136,18 +129,44 @@ def _from_samples(samples: Sequence[_Sample]) -> Trace:
     step_s = max(1.0, round(step_s * 2) / 2)  # Half seconds are exact, and hide the jitter of a sampler.
 
     start_s = samples[0].time_s
-    intervals.append(intervals[-1])
+    gaps = 0
     series: list[float] = []
-    for sample, interval_s in zip(samples, intervals, strict=True):
+    for sample, lasts_s in zip(samples, _durations(intervals, usual_s), strict=True):
         offset_s = sample.time_s - start_s
-        lasts_s = interval_s if interval_s <= 1.5 * usual_s else usual_s
         first = round(offset_s / step_s)
         end = max(first + 1, round((offset_s + lasts_s) / step_s))
+        if first > len(series):
+            gaps += 1
         series += [math.nan] * (end - len(series))
         for step in range(first, end):
             if math.isnan(series[step]) or sample.value > series[step]:
                 series[step] = sample.value
-    return Trace(start_s, step_s, series)
+    return Trace(start_s, step_s, series, source=_describe(samples, gaps))
+
+
+def _durations(intervals: Sequence[float], usual_s: float) -> list[float]:
+    """Return how long each sample lasts: until the next, unless rows are missing.
+
+    Rows are missing where one interval is much longer than the usual one and than those beside it.
+    Several long intervals in succession are coarser samples, as monitoring tools keep of older data.
+    """
+    padded = [usual_s, *intervals, usual_s]
+    durations = []
+    for before_s, interval_s, after_s in zip(padded, intervals, padded[2:], strict=False):
+        expected_s = max(usual_s, before_s, after_s)
+        durations.append(interval_s if interval_s <= 1.5 * expected_s else expected_s)
+    return [*durations, durations[-1]]
+
+
+def _describe(samples: Sequence[_Sample], gaps: int) -> str:
+    empty = sum(math.isnan(sample.value) for sample in samples)
+    text = f"{len(samples) - empty:,} samples"
+    if empty:
+        text += f" and {empty:,} without a value"
+    if gaps:
+        noun = "gap" if gaps == 1 else "gaps"
+        text += f" ({gaps:,} {noun} inferred from missing rows)"
+    return text
 
 
 def _from_requests(times: Sequence[float], service_s: float) -> Trace:

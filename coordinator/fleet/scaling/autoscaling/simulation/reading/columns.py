@@ -75,12 +75,28 @@ def _find_time(table: Table) -> Column:
     if found:
         raise TraceError(table.first_line, f"the time is ambiguous; choose one of {_list(found)} with --time-column")
     is_bare_pair = len(table.columns) <= 2 and not table.has_header
-    if is_bare_pair:
+    if is_bare_pair or _is_time_and_load(table):
         return table.columns[0]
     raise TraceError(
         table.first_line,
         f'no column is named "time" or holds dates; choose one of {_list(table.columns)} with --time-column',
     )
+
+
+def _is_time_and_load(table: Table) -> bool:
+    """Return whether a table has two columns, and the name of either shows that the first is the time."""
+    if len(table.columns) != 2:
+        return False
+    first, second = table.columns
+    if names.is_offset(first.name):
+        return True
+    if names.is_index(first.name) or names.is_identifier(first.name) or _counts_rows(first):
+        return False
+    return names.is_value(second.name) or names.is_load(second.name)
+
+
+def _counts_rows(column: Column) -> bool:
+    return any(all(cell == str(row) for row, cell in enumerate(column.cells, start)) for start in (0, 1))
 
 
 def _may_be_time(column: Column) -> bool:
@@ -101,25 +117,32 @@ def _find_load(table: Table, others: Sequence[Column], times: Sequence[float]) -
     named = named or [column for column in others if names.is_load(column.name)]
     if len(named) == 1:
         return named[0]
-    candidates = [column for column in others if not names.describes_request(column.name)]
-    if len(others) == 1 and candidates:
-        return others[0]
-    numeric = [column for column in candidates if has_quantities(column)]
 
     # Requests do not arrive like clockwork, so such a file is a series whose column was not named.
     is_regular = _is_regular(times)
+    if len(others) == 1 and not names.is_identifier(others[0].name):
+        if names.describes_request(others[0].name) and not is_regular:
+            raise _unclear_load(table, others)
+        return others[0]
+    numeric = [column for column in others if not names.describes_request(column.name) and has_quantities(column)]
     if is_regular and len(numeric) == 1:
         has_only_labels = all(len(set(column.cells)) == 1 for column in others if column is not numeric[0])
         if has_only_labels:
             return numeric[0]
     is_on_minutes = all(time_s % 60 == 0 for time_s in times)
-    if named or (is_regular and others) or (is_on_minutes and numeric):
-        choices = _list(named or numeric or others)
-        raise TraceError(
-            table.first_line,
-            f"choose one of {choices} as the load with --column, or use --requests if each row is a request",
-        )
+    has_series = any(names.is_series(column.name) for column in others)
+    # A number that never changes is a label, unless the file has another sign of a series.
+    may_be_loads = [column for column in numeric if is_on_minutes or has_series or len(set(column.cells)) > 1]
+    if named or may_be_loads or (is_regular and others):
+        raise _unclear_load(table, named or numeric or others)
     return None
+
+
+def _unclear_load(table: Table, choices: Sequence[Column]) -> TraceError:
+    return TraceError(
+        table.first_line,
+        f"choose one of {_list(choices)} as the load with --column, or use --requests if each row is a request",
+    )
 
 
 def _is_regular(times: Sequence[float]) -> bool:

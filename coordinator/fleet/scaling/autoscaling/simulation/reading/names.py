@@ -22,7 +22,10 @@ _EVENT_WORDS = {*_TIME_NAMES, "at", "created", "start"}
 _LOAD_NAMES = {"load", "busyslots"}
 _INDEX_NAMES = {"", "index", "row", "unnamed0"}
 _SERIES_NAMES = {"series", "metric", "pool", "host", "instance"}
-_REQUEST_NAMES = {"status", "statuscode", "httpstatus", "id", "requestid", "userid", "duration", "latency", "tokens"}
+_OFFSET_NAMES = {"", "elapsed", "elapsedtime", "offset"}
+_IDENTIFIER_WORDS = {"status", "id", "ip", "port", "user"}
+_REQUEST_WORDS = {"code", "time", "duration", "latency", "elapsed", "ms", "tokens"}
+_REQUEST_NAMES = {"size", "bytes", "bytessent", "bodybytessent", "requestsize", "responsesize", "contentlength"}
 
 
 def is_time(name: str) -> bool:
@@ -65,12 +68,29 @@ def is_series(name: str) -> bool:
     return _stem(name) in _SERIES_NAMES
 
 
+def is_offset(name: str) -> bool:
+    """Return whether a name is like "elapsed", or only a unit of time."""
+    return bool(_words(name)) and _stem(name) in _OFFSET_NAMES
+
+
+def is_identifier(name: str) -> bool:
+    """Return whether a name is like "user_id" or "status", whose numbers are no amounts."""
+    return _last_word(name) in _IDENTIFIER_WORDS or _stem(name) in {"statuscode", "httpstatus", "requestid", "userid"}
+
+
 def describes_request(name: str) -> bool:
-    return _stem(name) in _REQUEST_NAMES
+    """Return whether a name is usual in a request log, such as "response_time" or "bytes"."""
+    return is_identifier(name) or _last_word(name) in _REQUEST_WORDS or _stem(name) in _REQUEST_NAMES
 
 
 def is_same(name: str, other: str) -> bool:
     return name == other or _words(name) == _words(other)
+
+
+def _last_word(name: str) -> str:
+    """Return the word that says what a column holds. Of the units, only "ms" says that."""
+    words = [word for word in _words(name) if word == "ms" or word not in _QUALIFIERS]
+    return words[-1] if words else ""
 
 
 def _stem(name: str) -> str:

@@ -16,6 +16,7 @@ DURATION_S_MAX = 366 * DAY_S
 TIME_FORMATS = (*ORDERS, "seconds", "excel")
 _UNITS_BY_SIZE = ((1e17, "nanoseconds", 1e-9), (1e14, "microseconds", 1e-6), (1e11, "milliseconds", 1e-3))
 """The smallest number that is read in each unit. It is in 1973. In the next larger unit, it would be in 5138."""
+_UNIX_TIME_MIN = 1e9  # 2001
 _EXCEL_DAYS_AT_EPOCH = 25_569
 _EXCEL_DAYS_MAX = 73_051  # 2100
 _ROUNDED_BY_EXCEL = re.compile(r"\d(?:[.,]\d{1,5})?E\+(?:09|1\d)")
@@ -66,15 +67,34 @@ def _read_numeric(column: Column, time_format: str, decimal_mark: str) -> Times:
     if time_format == "excel":
         # A day's fraction is rarely exact: 0.041667 is 29 ms past one o'clock.
         return Times([round((days - _EXCEL_DAYS_AT_EPOCH) * DAY_S, 0) for days in numbers], "Excel's dates")
-    unit = names.time_unit(time_format) or names.time_unit(column.name)
+    unit = names.time_unit(time_format)
     if unit is None:
         dates = _read_digits_as_dates(column.cells)
         if dates:
             return Times(dates, "year-first dates")
-        _refuse_days(column, numbers)
-        unit = _unit_by_size(numbers[0])
+        unit = _find_unit(column, numbers)
     unit_name, unit_s = unit
     return Times([number * unit_s for number in numbers], unit_name)
+
+
+def _find_unit(column: Column, numbers: Sequence[float]) -> tuple[str, float]:
+    """Return the unit of numeric times, and its length in seconds. Raises TraceError."""
+    sized_name, sized_s = _unit_by_size(numbers[0])
+    named = names.time_unit(column.name)
+    if named is None:
+        _refuse_days(column, numbers)
+        return sized_name, sized_s
+    if numbers[0] < _UNIX_TIME_MIN:
+        return named
+    # Above Unix time, "minute" says how the rows were grouped. But a finer unit can be a machine's uptime.
+    named_name, named_s = named
+    if named_s < sized_s:
+        raise column.error(
+            0,
+            f"time {column.quote(0)} can be Unix time in {sized_name}, but its column is named for {named_name}; "
+            'rename the column to "time" if it is Unix time, or else count the times from 0',
+        )
+    return sized_name, sized_s
 
 
 def _read_digits_as_dates(cells: Sequence[str]) -> list[float] | None:

@@ -50,7 +50,7 @@ def test_a_request_log_keeps_its_work(path: Path) -> None:
     path.write_text("time,user,tokens\n2.5,ann,7\n0,bob,9\n2.5,ann,1\n")
     assert read_trace(path, service_s=10).values == [2, 3, 1]
     path.write_text("".join(f'{{"ids": [1], "n": 2, "time": {at_ms}}}\n' for at_ms in (2_500, 0, 2_500)))
-    assert read_trace(path, service_s=10, is_ms=True).values == [2, 3, 1]
+    assert read_trace(path, service_s=10, time_format="milliseconds").values == [2, 3, 1]
 
 
 @pytest.mark.parametrize(

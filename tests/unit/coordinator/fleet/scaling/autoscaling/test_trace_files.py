@@ -106,7 +106,7 @@ AMBIGUOUS = {
     "a comma": (rows("time,value", '{},"{}"', loads=["10", "1,500", "10"]), "decimal_mark", "point"),
     "a point": (rows("time;value", "{};{}", loads=["10", "1.500", "10"]), "decimal_mark", "comma"),
     "two times": (rows("start,end,value", "{0},{0},{1}"), "time_column", "Start"),
-    "no time": (rows("minute,value", times=[0, 60, 120]), "time_column", "minute"),
+    "no time": (rows("minute,gpt,value", "{0},1,{1}", times=[0, 60, 120]), "time_column", "minute"),
     "two loads": (rows("time,gpt,tts", "{},{},{}"), "column", "gpt"),
     "one name twice": (rows("time,value,value", "{},{},{}"), "column", "2"),
 }
@@ -123,6 +123,8 @@ def test_an_ambiguous_file_names_the_option_that_settles_it(read, content, optio
 
 REFUSED = {
     "an index for a time": (rows(",value", times=[0, 1, 2]), '1: no column is named "time"'),
+    "row numbers for a time": (rows("n,value", times=[1, 2, 3]), '1: no column is named "time"'),
+    "a finer unit than Unix time": (rows("time_ms,value", times=UNIX), "2: .*Unix time in seconds.*rename"),
     "a status for a time": (rows("", '{{"status": 200, "size": {1}}}'), '2: no column is named "time"'),
     "a status for a load": (rows("time,status", loads=[200, 200, 404]), "1: choose one of status"),
     "samples with gaps": (rows("t,a,b", "{},{},{}", times=[0, 60, 180]), "1: choose one of a, b"),
@@ -195,3 +197,64 @@ def test_simulate_says_what_it_read(tmp_path, capsys, output):
     assert "3 samples over 3m" in said
     assert "Time: column 'from', as day-first dates. Load: column 'gpt'." in said
     assert "values in 'req/s' are taken as busy slots" in printed.err
+
+
+@pytest.mark.parametrize("name", ["minute", "day", "seconds"])
+@pytest.mark.parametrize("per_second", [1, 1_000])
+def test_a_name_does_not_override_unix_time(read, name, per_second):
+    """The name says how the rows were grouped."""
+    trace = read(rows(f"{name},value", times=[each * per_second for each in UNIX]))
+    assert (trace.start_s, trace.step_s, trace.values) == (START_S, 3_600, LOADS)
+
+
+@pytest.mark.parametrize("header", ["seconds,value", "elapsed,value", "x,load", "seconds,gpt"])
+def test_the_first_of_two_columns_is_the_time(read, header):
+    """One name is enough to tell the two apart."""
+    trace = read(rows(header, times=[0, 60, 120]))
+    assert (trace.step_s, trace.values) == (60, LOADS)
+
+
+IRREGULAR = [0, 7, 30, 31]
+UNCLEAR_LOADS = {
+    "a code": rows("time,code", times=IRREGULAR, loads=[200, 200, 200, 500]),
+    "a duration": rows("time,response_time", times=IRREGULAR, loads=[200, 200, 200, 500]),
+    "two numbers": rows("time,gpt,other", "{},{},{}", IRREGULAR, [1, 5, 2, 4]),
+    "two pools": rows("time,pool,count", "{},{}", [0, 0, 1, 1], ["gpt,5", "tts,2", "gpt,6", "tts,2"]),
+    "two steady pools": rows("time,pool,count", "{},{}", [0, 0, 1, 1], ["gpt,5", "tts,5"] * 2),
+}
+
+
+@pytest.mark.parametrize("content", UNCLEAR_LOADS.values(), ids=UNCLEAR_LOADS)
+def test_numbers_that_may_be_loads_or_describe_requests_are_refused(read, content):
+    """The message names both options."""
+    with pytest.raises(InvalidRequest, match=r"--column.*--requests"):
+        read(content)
+    assert read(content, is_request_log=True).source == "4 requests of 2 s each"
+
+
+def test_two_columns_are_a_series(read):
+    """That holds at irregular times, and for regular samples of a pool named "code"."""
+    assert read(rows("time,gpt", times=IRREGULAR, loads=[1, 5, 2, 4])).peak == 5
+    assert read(rows("time,code")).values == LOADS
+
+
+def test_coarse_samples_last_until_the_next(read):
+    """Four hourly samples are followed by ten of a minute."""
+    trace = read(rows("time_min,value", times=[0, 60, 120, 180, *range(240, 250)], loads=[5] * 4 + [9] * 10))
+    assert trace.values == [5] * 240 + [9] * 10
+    assert trace.source == "14 samples"
+
+
+def test_the_summary_counts_inferred_gaps(read):
+    """Two rows in succession are missing."""
+    trace = read(rows("time_min,value", times=[0, 1, 2, 5, 6], loads=[1] * 5))
+    assert trace.values == pytest.approx([1, 1, 1, math.nan, math.nan, 1, 1], nan_ok=True)
+    assert trace.source == "5 samples (1 gap inferred from missing rows)"
+
+
+def test_simulate_takes_small_times_as_milliseconds(tmp_path, capsys):
+    """The option --time-ms sets the time format."""
+    path = tmp_path / "load.csv"
+    path.write_text(rows("time,value", times=[0, 60_000, 120_000], loads=[1, 2, 1]))
+    assert main.run(["scale", "simulate", str(path), "--policy", "hpa", "--time-ms"]) == 0
+    assert "3 samples over 3m" in capsys.readouterr().out
