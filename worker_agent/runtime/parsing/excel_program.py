@@ -24,6 +24,8 @@ HIDDEN_LEFT_OUT = "[Rows, columns or sheets that are hidden or filtered out in t
 _SHEET_PART = re.compile(r"xl/worksheets/[^/]+\.xml")
 _STRINGS_PART = "xl/sharedStrings.xml"
 _SHEET_START = re.compile(r"^(?=## )", re.MULTILINE)
+_ESCAPE = re.compile(r"\\?_x(00[01][0-9A-F]|005F)\\?_")
+"""How Excel stores a control character, or an underscore that would begin such an escape. Markdown may add "\\"."""
 _TRUE = ("1", "true")
 
 
@@ -53,7 +55,8 @@ def excel_text(content: bytes, chars_max: int) -> str:
         mark_scripts(root, styles={})
 
     note = f"{HIDDEN_LEFT_OUT}\n\n" if has_hidden else ""
-    return note + _shorten_sheets(to_markdown(archive, parts, "xlsx"), chars_max - len(note))
+    text = _ESCAPE.sub(lambda escape: "_" if escape[1] == "005F" else "", to_markdown(archive, parts, "xlsx"))
+    return note + _shorten_sheets(text, chars_max - len(note))
 
 
 def _read_sheet(part: IO[bytes], values_max: int) -> tuple[Element, int]:

@@ -111,6 +111,13 @@ def test_cells_read_as_excel_shows_them() -> None:
     assert "| m^2 |" in units
 
 
+def test_a_line_break_in_a_cell_shows_no_escape() -> None:
+    """Excel stores a carriage return as an escape, and escapes a text that looks like one."""
+    strings = "<si><t>one_x000D_\ntwo._x000D_\n_x005F_x000D_</t></si>"
+    text = excel_text(excel_file({"Notes": row('<c t="s"><v>0</v></c>')}, strings=strings), 1_000)
+    assert "| one two. _x000D_ |" in text.replace("\\", "")
+
+
 @pytest.mark.parametrize(
     ("formula", "settings", "shown"),
     [
