@@ -113,7 +113,7 @@ def _problem(error: yaml.MarkedYAMLError, text: str) -> str:
     if error.problem_mark:
         # A colon that no space follows continues a plain value, so the parser may fail only on the next line.
         end = error.problem_mark.line + 1
-        if advice := pasted_text_advice("\n".join(text.split("\n")[max(0, end - 2) : end])):
+        if advice := pasted_text_advice(*text.split("\n")[max(0, end - 2) : end]):
             return advice
     if r"'\t'" in problem:
         return "YAML allows no tab there; use spaces"
