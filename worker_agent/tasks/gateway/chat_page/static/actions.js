@@ -7,6 +7,8 @@
 import { KINDS } from "./action_kinds.js";
 import { pause, Refusal } from "./gateway.js";
 
+const topicOf = (action) => (action.kind === "answer" ? action.id : action.kind);
+
 export class Actions {
   /** Oldest first. Each is JSON but for its `files`, with a `kind`, an `id`, and a `label` for the user. */
   pending = [];
@@ -53,8 +55,7 @@ export class Actions {
     action.mayHaveArrived = Boolean(replaced?.mayHaveArrived) || this.#abandoned.some((each) => each.id === action.id);
     this.#abandoned = this.#abandoned.filter((each) => each.id !== action.id);
     // The user has acted on these notices. Any other stays until it is dismissed.
-    const topicOf = (each) => (each.kind === "answer" ? each.id : each.kind);
-    this.notices = this.notices.filter((each) => !each.action || topicOf(each.action) !== topicOf(action));
+    this.notices = this.notices.filter((each) => each.topic !== topicOf(action));
     this.pending = [...this.pending, action];
     this.#advance();
   }
@@ -71,8 +72,9 @@ export class Actions {
     this.#advance();
   }
 
-  notify(text, { action = null, isFailure = false } = {}) {
-    this.notices = [...this.notices.filter((each) => each.text !== text), { text, action, isFailure }];
+  /** Show a notice until it is dismissed, or until the next action with its `topic`. */
+  notify(text, { action = null, isFailure = false, topic = action && topicOf(action) } = {}) {
+    this.notices = [...this.notices.filter((each) => each.text !== text), { text, action, isFailure, topic }];
   }
 
   dismiss(notice) {

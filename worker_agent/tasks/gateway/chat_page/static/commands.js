@@ -8,7 +8,7 @@ export function attach(thread, added) {
   const { attachments_max, attachment_bytes_max } = thread.session;
   if (files.length > attachments_max || bytes > attachment_bytes_max) {
     const text = `A message can have up to ${attachments_max} files, of ${attachment_bytes_max >> 20} MB together.`;
-    thread.actions.notify(text, { isFailure: true });
+    thread.actions.notify(text, { isFailure: true, topic: "message" });
   } else {
     thread.draft.files = files;
   }
@@ -21,7 +21,7 @@ export function checkLength(thread, text, failure = "Not sent") {
   const isTooLong = new Blob([text]).size > message_bytes_max;
   if (isTooLong) {
     const problem = `${failure}: a message can have up to ${message_bytes_max >> 20} MB of text. Attach it as a file instead.`;
-    thread.actions.notify(problem, { isFailure: true });
+    thread.actions.notify(problem, { isFailure: true, topic: "message" });
     thread.onChange();
   }
   return !isTooLong;
