@@ -90,7 +90,7 @@ class Providers:
         self.model_usd: dict[str, float] = defaultdict(float)
 
     def _answer(self, request: ModelRequest) -> ModelReply:
-        user, pages, reasoning_tokens = request.prompt.split()
+        user, pages, reasoning_tokens = request.prompt.partition("[")[0].split()  # The name of the PDF follows.
         input_tokens = PAGE_TOKENS * int(pages) + TEXT_TOKENS
         output_tokens = REPLY_TOKENS + int(reasoning_tokens)
         self.model_usd[user] += input_tokens * INPUT_USD + output_tokens * OUTPUT_USD
