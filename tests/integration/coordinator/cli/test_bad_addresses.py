@@ -64,6 +64,7 @@ ARGUMENTS = {
     "state put": "ann key value",
     "state trim": "ann key --keep 1",
     **{f"tasks {verb}": TASK_ID for verb in ("cancel", "keep-replies", "logs", "result", "show", "steps")},
+    "tasks answer": f"{TASK_ID}:go.1 true",
     "tasks signal": f"{TASK_ID} go",
     "users export": "ann new.export",
     "users import": "ann ../ann.export",
