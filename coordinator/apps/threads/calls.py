@@ -6,11 +6,13 @@ import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from copy import copy
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from xxhash import xxh3_128
 
 from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.thread_pb2 import (
     Attachment,
     Thread,
@@ -160,7 +162,8 @@ class ThreadCalls:
         if message_id and files:
             options = copy(options) if options else task_pb2.TaskSubmission()
             options.files_digest = _digest_contents(files)
-        return await self._submit(task, thread, message, arguments=arguments, options=options, rewind=rewind)
+        submit = partial(self._submit, task, thread, message, arguments=arguments, options=options, rewind=rewind)
+        return await self.router.catalog.submit_with_definition(task, submit)
 
     async def regenerate(
         self,
@@ -177,22 +180,21 @@ class ThreadCalls:
         """
         page = await self.read(thread, before=rewind.position + 1, limit=1)
         message = model.message_to_repeat(page, rewind.position)
-        return await self._submit(
-            task, thread, message, arguments=arguments, options=options, rewind=rewind, repeated=page.events[-1]
-        )
+        submit = partial(self._submit, task, thread, message, arguments=arguments, options=options, rewind=rewind)
+        return await self.router.catalog.submit_with_definition(task, partial(submit, repeated=page.events[-1]))
 
     async def _submit(
         self,
         task: str,
         thread: str,
         message: ThreadEvent,
+        catalog: Catalog,
         *,
         arguments: Mapping[str, Any] | None,
         options: task_pb2.TaskSubmission | None,
         rewind: ThreadRewind | None,
         repeated: ThreadEvent | None = None,
     ) -> task_pb2.SubmitOutcome:
-        catalog = await self.router.catalog.get(lambda each: task in each.tasks)
         model.check_thread_id(thread)  # Before an upload, not after it.
         encoded = model.turn_arguments(catalog, task, message, arguments, is_plain=self._takes_plain_json)
         names = repeatable_names(catalog, task, arguments or ())

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from coordinator.api.v1 import catalog_pb2
 from coordinator.api.v1.catalog_pb2_grpc import CatalogServiceStub
+from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.rpc.digests import CATALOG
 from coordinator.common.rpc.forks import check_not_forked
 from coordinator.common.rpc.masters import Consistency, Masters
@@ -47,6 +48,23 @@ class CatalogCache(TableCache):
             if self._fetched_at_s >= now_s or fetch.cancelled():
                 break
         return self.current
+
+    async def submit_with_definition[T](self, task: str, submit: Callable[[catalog_pb2.Catalog], Awaitable[T]]) -> T:
+        """Return `submit(catalog)`, for a caller that builds a task's arguments from its definition.
+
+        The cache may be older than a deploy. So an invalid request is built again if the definition has changed.
+        """
+        catalog = await self.get(lambda each: task in each.tasks)
+
+        def has_changed(newer: catalog_pb2.Catalog) -> bool:
+            return newer.tasks.get(task) != catalog.tasks.get(task)
+
+        try:
+            return await submit(catalog)
+        except InvalidRequest:
+            if task not in catalog.tasks or not has_changed(await self.get(has_changed)):
+                raise
+        return await submit(self.current)
 
     async def refresh(self) -> catalog_pb2.Catalog:
         """Fetch the catalog, or join the fetch in progress. Raises the same errors as `read_or_stale`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import urllib.error
 import urllib.request
@@ -67,6 +68,11 @@ async def taker(ctx: Context, text: str):
     await ctx.step("gate", wait_for_gate)
     taken = await ctx.take_pending()
     raise ValueError([text, *(each.arguments["text"] for each in taken)])
+"""
+TALK = """
+@app.task(serial="thread", chat=True)
+async def talk({parameter}) -> str:
+    return "{parameter}"
 """
 
 two_workers = pytest.mark.parametrize("started", [2], indirect=True, ids=["two workers"])
@@ -217,6 +223,20 @@ def test_editing_a_prompt_reloads(project: Project) -> None:
     for count, word in enumerate(("kind", "brief"), 1):
         project.save(word, name="my-prompts/system.md")
         assert project.call("chat", "hal", message="hi") == f"{word} {count}"
+
+
+@pytest.mark.full
+def test_a_message_fits_parameters_that_have_just_changed(project: Project) -> None:
+    """The client and the gateway turn a message into arguments with their own copies of the catalog."""
+    gateway = next(iter(project.client.tasks.catalog().instances.values())).gateway_address
+    headers = {"Authorization": f"Bearer {project.client.tokens.create('phone', user='ida')}"}
+    body = json.dumps({"model": "talk", "messages": [{"role": "user", "content": "hi"}]}).encode()
+    completion = urllib.request.Request(f"http://{gateway}/v1/chat/completions", body, headers)
+    for parameter in ("message: str", "messages: list[dict]", "message: str"):
+        project.save(SOURCE + TALK.format(parameter=parameter))
+        with urllib.request.urlopen(completion, timeout=WAIT_S) as response:
+            assert json.load(response)["choices"][0]["message"]["content"] == parameter
+        assert project.client.threads.post("talk", "hi", user="ida", thread="t").result(WAIT_S) == parameter
 
 
 @pytest.mark.smoke("clusterctl dev")
