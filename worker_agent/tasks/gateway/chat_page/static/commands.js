@@ -8,7 +8,8 @@ export function attach(thread, added) {
   const { attachments_max, attachment_bytes_max } = thread.session;
   if (files.length > attachments_max || bytes > attachment_bytes_max) {
     const text = `A message can have up to ${attachments_max} files, of ${attachment_bytes_max >> 20} MB together.`;
-    thread.actions.notify(text, { isFailure: true, topic: "message" });
+    // It outlasts the next message, which the user may believe to have these files.
+    thread.actions.notify(text, { isFailure: true });
   } else {
     thread.draft.files = files;
   }
