@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
@@ -17,9 +18,12 @@ from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P2 as P2
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as P6
 from coordinator.common.model.keys import key_hash
+from coordinator.fleet.tasks.model import task_hash
 from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, reproduce, run_campaign
-from tests.sim.tasks.scripts import POOL, Script
-from tests.sim.tasks.world import World
+from tests.sim.tasks.instance import Handler, Instance
+from tests.sim.tasks.scripts import POOL, USERS, Script
+from tests.sim.tasks.world import BUSY_S, World
+from worker_agent.tasks.executor.owners.holder import Held
 from worker_agent.tasks.owner.node import STALLED_S
 
 LOG_LINES_SHOWN = 40
@@ -27,8 +31,31 @@ SLOTS = 6
 """Of both instances."""
 
 
-def run_seed(seed: int) -> World:
-    world = World(seed)
+class QuickBacklog(World):
+    """Bursts of quick tasks for two slots, so that the faults hit tasks which are claimed ahead."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed, slots=1)
+
+    def add_callers(self) -> None:
+        rng = self.rng
+        for _ in range(4):
+            at_s = rng.uniform(0, BUSY_S - 2)
+            users = rng.sample((*USERS, ""), 2)
+            for _ in range(30):
+                script = self.scripts.add("work", rng.choice(users), ("step", 0.01), is_cancelled=rng.random() < 0.1)
+                self.at(at_s, partial(self.start, self._use, script))
+
+    def handler_type(self, instance: Instance, held: Held) -> Handler:
+        """Aim faults at the moment between a handler's start and the commit that records it."""
+        task_id = held.assignment.task_id
+        if self.oracle.tasks[task_id].row.candidates and self.now_s < BUSY_S and self.rng.random() < 0.15:
+            self.after(0, partial(self._fault, task_hash(task_id)))
+        return Handler(instance, held)
+
+
+def run_seed(seed: int, kind: type[World] = World) -> World:
+    world = kind(seed)
     try:
         with world.running():
             world.play()
@@ -50,6 +77,12 @@ def test_a_clock_that_goes_back_does_not_redrive_a_failed_child() -> None:
 def test_seed(seed: int) -> None:
     """Under random faults every task ends once, with exactly its changes, steps, signals, children and output."""
     run_seed(seed)
+
+
+@pytest.mark.parametrize("seed", of_the_suite(100))
+def test_seed_of_a_quick_backlog(seed: int) -> None:
+    """The same holds for tasks that start with a claim ahead."""
+    run_seed(seed, QuickBacklog)
 
 
 @pytest.mark.campaign

@@ -26,7 +26,7 @@ from coordinator.api.v1 import catalog_pb2 as coordinator_dot_api_dot_v1_dot_cat
 from coordinator.api.v1 import task_pb2 as coordinator_dot_api_dot_v1_dot_task__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/journal.proto\x12\x0e\x63oordinator.v1\x1a coordinator/api/v1/catalog.proto\x1a\x1d\x63oordinator/api/v1/task.proto\"\xbf\x07\n\x07TaskRow\x12\"\n\x04task\x18\x01 \x01(\x0b\x32\x14.coordinator.v1.Task\x12\x12\n\nattempt_id\x18\x02 \x01(\x06\x12\x12\n\nlast_write\x18\x03 \x01(\r\x12\x16\n\x0eholder_address\x18\x04 \x01(\t\x12\r\n\x05steps\x18\x05 \x01(\r\x12\r\n\x05lines\x18\x06 \x01(\r\x12\x11\n\tlog_bytes\x18\x07 \x01(\x04\x12\x17\n\x0flog_bytes_saved\x18\x08 \x01(\x04\x12\x17\n\x0fhas_retractions\x18\t \x01(\x08\x12\x15\n\rhas_committed\x18\n \x01(\x08\x12\x15\n\rhas_relatives\x18\x0b \x01(\x08\x12\x0c\n\x04line\x18\x0c \x01(\t\x12\r\n\x05place\x18\r \x01(\x04\x12\r\n\x05index\x18\x0e \x01(\t\x12\x15\n\rtimer_unix_ms\x18\x0f \x01(\x03\x12\x15\n\rcounted_bytes\x18\x10 \x01(\x04\x12\x12\n\ncounted_as\x18\x11 \x01(\t\x12\x12\n\nsignal_ids\x18\x12 \x03(\t\x12\x32\n\x0cinterruption\x18\x13 \x01(\x0b\x32\x1c.coordinator.v1.Interruption\x12\x10\n\x08watchers\x18\x14 \x03(\t\x12\x0f\n\x07item_id\x18\x15 \x01(\t\x12\x17\n\ntold_until\x18\x16 \x01(\tH\x00\x88\x01\x01\x12\x18\n\x10\x63\x61ncels_children\x18\x17 \x01(\x08\x12*\n\x06traits\x18\x18 \x01(\x0b\x32\x1a.coordinator.v1.TaskTraits\x12/\n\x0b\x63rash_group\x18\x19 \x01(\x0b\x32\x1a.coordinator.v1.CrashGroup\x12.\n\nunadmitted\x18\x1a \x01(\x0b\x32\x1a.coordinator.v1.Unadmitted\x12\x11\n\tkeeps_key\x18\x1b \x01(\x08\x12\x16\n\x0erequest_digest\x18\x1c \x01(\x0c\x12\x42\n\x0esignal_digests\x18\x1d \x03(\x0b\x32*.coordinator.v1.TaskRow.SignalDigestsEntry\x12\x14\n\x0coutput_bytes\x18\x1e \x01(\x04\x12\x14\n\x0c\x66iles_digest\x18\x1f \x01(\x0c\x12\x18\n\x10question_indexes\x18  \x03(\t\x12,\n\x07\x65\x66\x66\x65\x63ts\x18! \x01(\x0b\x32\x1b.coordinator.v1.TurnEffects\x1a\x34\n\x12SignalDigestsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x42\r\n\x0b_told_until\"h\n\x0bTurnEffects\x12\x12\n\nstep_names\x18\x01 \x03(\t\x12\x13\n\x0b\x63hild_names\x18\x02 \x03(\t\x12\x19\n\x11has_changed_state\x18\x03 \x01(\x08\x12\x15\n\ris_incomplete\x18\x04 \x01(\x08\"W\n\nUnadmitted\x12\x32\n\nsubmission\x18\x01 \x01(\x0b\x32\x1e.coordinator.v1.TaskSubmission\x12\x15\n\rinstance_pool\x18\x02 \x01(\t\"&\n\nCrashGroup\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\r\"4\n\x0cInterruption\x12\x12\n\nmessage_id\x18\x01 \x01(\t\x12\x10\n\x08may_take\x18\x02 \x01(\x08\"\x96\x02\n\nTaskTotals\x12\x36\n\x06\x63ounts\x18\x01 \x03(\x0b\x32&.coordinator.v1.TaskTotals.CountsEntry\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x12\x45\n\x0e\x66ull_residents\x18\x03 \x03(\x0b\x32-.coordinator.v1.TaskTotals.FullResidentsEntry\x12\x15\n\rtrimmed_bytes\x18\x04 \x01(\x04\x1a-\n\x0b\x43ountsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a\x34\n\x12\x46ullResidentsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"3\n\x0cJournalBatch\x12\x0f\n\x07\x65ntries\x18\x01 \x03(\x0c\x12\x12\n\ncompressed\x18\x02 \x01(\x0c\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/journal.proto\x12\x0e\x63oordinator.v1\x1a coordinator/api/v1/catalog.proto\x1a\x1d\x63oordinator/api/v1/task.proto\"\xf3\x07\n\x07TaskRow\x12\"\n\x04task\x18\x01 \x01(\x0b\x32\x14.coordinator.v1.Task\x12\x12\n\nattempt_id\x18\x02 \x01(\x06\x12\x12\n\nlast_write\x18\x03 \x01(\r\x12\x16\n\x0eholder_address\x18\x04 \x01(\t\x12\r\n\x05steps\x18\x05 \x01(\r\x12\r\n\x05lines\x18\x06 \x01(\r\x12\x11\n\tlog_bytes\x18\x07 \x01(\x04\x12\x17\n\x0flog_bytes_saved\x18\x08 \x01(\x04\x12\x17\n\x0fhas_retractions\x18\t \x01(\x08\x12\x15\n\rhas_committed\x18\n \x01(\x08\x12\x15\n\rhas_relatives\x18\x0b \x01(\x08\x12\x0c\n\x04line\x18\x0c \x01(\t\x12\r\n\x05place\x18\r \x01(\x04\x12\r\n\x05index\x18\x0e \x01(\t\x12\x15\n\rtimer_unix_ms\x18\x0f \x01(\x03\x12\x15\n\rcounted_bytes\x18\x10 \x01(\x04\x12\x12\n\ncounted_as\x18\x11 \x01(\t\x12\x12\n\nsignal_ids\x18\x12 \x03(\t\x12\x32\n\x0cinterruption\x18\x13 \x01(\x0b\x32\x1c.coordinator.v1.Interruption\x12\x10\n\x08watchers\x18\x14 \x03(\t\x12\x0f\n\x07item_id\x18\x15 \x01(\t\x12\x17\n\ntold_until\x18\x16 \x01(\tH\x00\x88\x01\x01\x12\x18\n\x10\x63\x61ncels_children\x18\x17 \x01(\x08\x12*\n\x06traits\x18\x18 \x01(\x0b\x32\x1a.coordinator.v1.TaskTraits\x12/\n\x0b\x63rash_group\x18\x19 \x01(\x0b\x32\x1a.coordinator.v1.CrashGroup\x12.\n\nunadmitted\x18\x1a \x01(\x0b\x32\x1a.coordinator.v1.Unadmitted\x12\x11\n\tkeeps_key\x18\x1b \x01(\x08\x12\x16\n\x0erequest_digest\x18\x1c \x01(\x0c\x12\x42\n\x0esignal_digests\x18\x1d \x03(\x0b\x32*.coordinator.v1.TaskRow.SignalDigestsEntry\x12\x14\n\x0coutput_bytes\x18\x1e \x01(\x04\x12\x14\n\x0c\x66iles_digest\x18\x1f \x01(\x0c\x12\x18\n\x10question_indexes\x18  \x03(\t\x12,\n\x07\x65\x66\x66\x65\x63ts\x18! \x01(\x0b\x32\x1b.coordinator.v1.TurnEffects\x12\x32\n\ncandidates\x18\" \x03(\x0b\x32\x1e.coordinator.v1.ClaimCandidate\x1a\x34\n\x12SignalDigestsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c:\x02\x38\x01\x42\r\n\x0b_told_until\"K\n\x0e\x43laimCandidate\x12\x13\n\x0binstance_id\x18\x01 \x01(\t\x12\x13\n\x0bincarnation\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\"h\n\x0bTurnEffects\x12\x12\n\nstep_names\x18\x01 \x03(\t\x12\x13\n\x0b\x63hild_names\x18\x02 \x03(\t\x12\x19\n\x11has_changed_state\x18\x03 \x01(\x08\x12\x15\n\ris_incomplete\x18\x04 \x01(\x08\"W\n\nUnadmitted\x12\x32\n\nsubmission\x18\x01 \x01(\x0b\x32\x1e.coordinator.v1.TaskSubmission\x12\x15\n\rinstance_pool\x18\x02 \x01(\t\"&\n\nCrashGroup\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\r\"4\n\x0cInterruption\x12\x12\n\nmessage_id\x18\x01 \x01(\t\x12\x10\n\x08may_take\x18\x02 \x01(\x08\"\x96\x02\n\nTaskTotals\x12\x36\n\x06\x63ounts\x18\x01 \x03(\x0b\x32&.coordinator.v1.TaskTotals.CountsEntry\x12\r\n\x05\x62ytes\x18\x02 \x01(\x04\x12\x45\n\x0e\x66ull_residents\x18\x03 \x03(\x0b\x32-.coordinator.v1.TaskTotals.FullResidentsEntry\x12\x15\n\rtrimmed_bytes\x18\x04 \x01(\x04\x1a-\n\x0b\x43ountsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\x1a\x34\n\x12\x46ullResidentsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\r:\x02\x38\x01\"3\n\x0cJournalBatch\x12\x0f\n\x07\x65ntries\x18\x01 \x03(\x0c\x12\x12\n\ncompressed\x18\x02 \x01(\x0c\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,23 +40,25 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TASKTOTALS_FULLRESIDENTSENTRY']._loaded_options = None
   _globals['_TASKTOTALS_FULLRESIDENTSENTRY']._serialized_options = b'8\001'
   _globals['_TASKROW']._serialized_start=118
-  _globals['_TASKROW']._serialized_end=1077
-  _globals['_TASKROW_SIGNALDIGESTSENTRY']._serialized_start=1010
-  _globals['_TASKROW_SIGNALDIGESTSENTRY']._serialized_end=1062
-  _globals['_TURNEFFECTS']._serialized_start=1079
-  _globals['_TURNEFFECTS']._serialized_end=1183
-  _globals['_UNADMITTED']._serialized_start=1185
-  _globals['_UNADMITTED']._serialized_end=1272
-  _globals['_CRASHGROUP']._serialized_start=1274
-  _globals['_CRASHGROUP']._serialized_end=1312
-  _globals['_INTERRUPTION']._serialized_start=1314
-  _globals['_INTERRUPTION']._serialized_end=1366
-  _globals['_TASKTOTALS']._serialized_start=1369
-  _globals['_TASKTOTALS']._serialized_end=1647
-  _globals['_TASKTOTALS_COUNTSENTRY']._serialized_start=1548
-  _globals['_TASKTOTALS_COUNTSENTRY']._serialized_end=1593
-  _globals['_TASKTOTALS_FULLRESIDENTSENTRY']._serialized_start=1595
-  _globals['_TASKTOTALS_FULLRESIDENTSENTRY']._serialized_end=1647
-  _globals['_JOURNALBATCH']._serialized_start=1649
-  _globals['_JOURNALBATCH']._serialized_end=1700
+  _globals['_TASKROW']._serialized_end=1129
+  _globals['_TASKROW_SIGNALDIGESTSENTRY']._serialized_start=1062
+  _globals['_TASKROW_SIGNALDIGESTSENTRY']._serialized_end=1114
+  _globals['_CLAIMCANDIDATE']._serialized_start=1131
+  _globals['_CLAIMCANDIDATE']._serialized_end=1206
+  _globals['_TURNEFFECTS']._serialized_start=1208
+  _globals['_TURNEFFECTS']._serialized_end=1312
+  _globals['_UNADMITTED']._serialized_start=1314
+  _globals['_UNADMITTED']._serialized_end=1401
+  _globals['_CRASHGROUP']._serialized_start=1403
+  _globals['_CRASHGROUP']._serialized_end=1441
+  _globals['_INTERRUPTION']._serialized_start=1443
+  _globals['_INTERRUPTION']._serialized_end=1495
+  _globals['_TASKTOTALS']._serialized_start=1498
+  _globals['_TASKTOTALS']._serialized_end=1776
+  _globals['_TASKTOTALS_COUNTSENTRY']._serialized_start=1677
+  _globals['_TASKTOTALS_COUNTSENTRY']._serialized_end=1722
+  _globals['_TASKTOTALS_FULLRESIDENTSENTRY']._serialized_start=1724
+  _globals['_TASKTOTALS_FULLRESIDENTSENTRY']._serialized_end=1776
+  _globals['_JOURNALBATCH']._serialized_start=1778
+  _globals['_JOURNALBATCH']._serialized_end=1829
 # @@protoc_insertion_point(module_scope)

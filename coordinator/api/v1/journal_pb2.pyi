@@ -79,8 +79,9 @@ class TaskRow(_message.Message):
     FILES_DIGEST_FIELD_NUMBER: _builtins.int
     QUESTION_INDEXES_FIELD_NUMBER: _builtins.int
     EFFECTS_FIELD_NUMBER: _builtins.int
+    CANDIDATES_FIELD_NUMBER: _builtins.int
     attempt_id: _builtins.int
-    """The random id of the running attempt, which is the fence; 0 for none."""
+    """The random id of the running attempt or of a claim ahead, which is the fence; 0 for none."""
     last_write: _builtins.int
     """The number of that attempt's last stored write."""
     holder_address: _builtins.str
@@ -165,6 +166,12 @@ class TaskRow(_message.Message):
     def effects(self) -> Global___TurnEffects:
         """For a turn of a thread. From cluster version 3."""
 
+    @_builtins.property
+    def candidates(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClaimCandidate]:
+        """The instances of which one may have been sent the attempt, although no write has said so. If the task is running,
+        a new owner is asking the first of them. See worker_agent/tasks/owner/attempts/ahead.py. From cluster version 3.
+        """
+
     def __init__(
         self,
         *,
@@ -201,16 +208,47 @@ class TaskRow(_message.Message):
         files_digest: _builtins.bytes = ...,
         question_indexes: _abc.Iterable[_builtins.str] | None = ...,
         effects: Global___TurnEffects | None = ...,
+        candidates: _abc.Iterable[Global___ClaimCandidate] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "crash_group", b"crash_group", "effects", b"effects", "interruption", b"interruption", "task", b"task", "told_until", b"told_until", "traits", b"traits", "unadmitted", b"unadmitted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "attempt_id", b"attempt_id", "cancels_children", b"cancels_children", "counted_as", b"counted_as", "counted_bytes", b"counted_bytes", "crash_group", b"crash_group", "effects", b"effects", "files_digest", b"files_digest", "has_committed", b"has_committed", "has_relatives", b"has_relatives", "has_retractions", b"has_retractions", "holder_address", b"holder_address", "index", b"index", "interruption", b"interruption", "item_id", b"item_id", "keeps_key", b"keeps_key", "last_write", b"last_write", "line", b"line", "lines", b"lines", "log_bytes", b"log_bytes", "log_bytes_saved", b"log_bytes_saved", "output_bytes", b"output_bytes", "place", b"place", "question_indexes", b"question_indexes", "request_digest", b"request_digest", "signal_digests", b"signal_digests", "signal_ids", b"signal_ids", "steps", b"steps", "task", b"task", "timer_unix_ms", b"timer_unix_ms", "told_until", b"told_until", "traits", b"traits", "unadmitted", b"unadmitted", "watchers", b"watchers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_told_until", b"_told_until", "attempt_id", b"attempt_id", "cancels_children", b"cancels_children", "candidates", b"candidates", "counted_as", b"counted_as", "counted_bytes", b"counted_bytes", "crash_group", b"crash_group", "effects", b"effects", "files_digest", b"files_digest", "has_committed", b"has_committed", "has_relatives", b"has_relatives", "has_retractions", b"has_retractions", "holder_address", b"holder_address", "index", b"index", "interruption", b"interruption", "item_id", b"item_id", "keeps_key", b"keeps_key", "last_write", b"last_write", "line", b"line", "lines", b"lines", "log_bytes", b"log_bytes", "log_bytes_saved", b"log_bytes_saved", "output_bytes", b"output_bytes", "place", b"place", "question_indexes", b"question_indexes", "request_digest", b"request_digest", "signal_digests", b"signal_digests", "signal_ids", b"signal_ids", "steps", b"steps", "task", b"task", "timer_unix_ms", b"timer_unix_ms", "told_until", b"told_until", "traits", b"traits", "unadmitted", b"unadmitted", "watchers", b"watchers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__told_until: _TypeAlias = _typing.Literal["told_until"]  # noqa: Y015
     _WhichOneofArgType__told_until: _TypeAlias = _typing.Literal["_told_until", b"_told_until"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__told_until) -> _WhichOneofReturnType__told_until | None: ...
 
 Global___TaskRow: _TypeAlias = TaskRow  # noqa: Y015
+
+@_typing.final
+class ClaimCandidate(_message.Message):
+    """An instance that may get a task which is claimed ahead."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    instance_id: _builtins.str
+    """The worker id."""
+    incarnation: _builtins.str
+    """The worker's incarnation."""
+    address: _builtins.str
+    """See TaskRow.holder_address."""
+    def __init__(
+        self,
+        *,
+        instance_id: _builtins.str = ...,
+        incarnation: _builtins.str = ...,
+        address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "incarnation", b"incarnation", "instance_id", b"instance_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClaimCandidate: _TypeAlias = ClaimCandidate  # noqa: Y015
 
 @_typing.final
 class TurnEffects(_message.Message):

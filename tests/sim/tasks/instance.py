@@ -57,6 +57,7 @@ class Instance(Process):
         self.spawn(self._run)
 
     def _start(self, held: Held) -> Listener:
+        assert (held.id, self.id) in self.world.oracle.claims, "a handler starts before its claim is durable"
         return self.world.handler_type(self, held).link
 
     async def _run(self) -> None:

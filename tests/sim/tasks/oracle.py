@@ -63,6 +63,8 @@ class Oracle:
         self.tasks: dict[str, Known] = {}
         self.acked: set[tuple[str, str]] = set()
         """The journal entries that a handler was told are stored."""
+        self.claims: set[tuple[int, str]] = set()
+        """Each attempt id that has ever been stored, with each instance that its row has named."""
         self.unfinished: dict[str, Known] = {}
         self._kernel, self._scripts = kernel, scripts
         self._logs: dict[str, Known] = {}
@@ -103,6 +105,7 @@ class Oracle:
             assert not runs, f"the runs of schedule {task.schedule} overlap"
             self.tasks[task.id] = self.unfinished[task.id] = self._logs[rows.log_prefix(row)] = known
         old, known.row = known.row.task, row
+        self.claims.update((row.attempt_id, each.instance_id) for each in (*row.candidates, *task.attempts[-1:]))
         assert not known.is_erased, f"{task.id} is written after its erasure"
         assert old.sequence in (0, task.sequence), f"{task.id} was created twice"
         assert old.state not in FINAL_STATES or old.state == task.state, f"{task.id} ended twice"

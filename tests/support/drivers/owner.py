@@ -183,6 +183,7 @@ class Worker:
         self.node = TaskNode(OwnerContext(dispatcher, make_grants(fleet.clock), fleet.state_settings), SUSPECT_S)
         self.node.set_catalog(fleet.catalog)
         self.owner = Owner(self.node.context, *self.hashes, lambda: self.rows)
+        self.owner.shard.may_read = lambda: True
         self.node.add(self.owner)
         self.jobs, self._batches = Jobs(cast(Driver, self), fleet), list[RowBatch]()
         for _ in self.owner.load():

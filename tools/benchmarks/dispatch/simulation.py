@@ -137,6 +137,9 @@ class Worker:
         offer.add_unsent(claim)
         world.after(COMMIT_S, partial(self.apply, partial(self._assign, claim)))
 
+    def claim_ahead(self, entry: QueueEntry) -> None:
+        """Do nothing, so that every start waits for its commit."""
+
     def _assign(self, claim: Claim) -> None:
         entry = claim.entry
         offer = self.pool.routing.offers[claim.instance.id]

@@ -155,6 +155,9 @@ class QuotaSimulation:
         duration_s = request.service_s if decision.allowed else THROTTLED_ATTEMPT_S
         self._after(duration_s, partial(self._finish, claim, result))
 
+    def claim_ahead(self, entry: QueueEntry) -> None:
+        """Do nothing, because a start takes no time here."""
+
     def expire(self, entry: QueueEntry, error: str = "") -> None:
         raise AssertionError("no request expires")
 

@@ -66,6 +66,9 @@ class Source(Protocol):
     def start(self, entry: QueueEntry, instance_id: str) -> None:
         """Begin an attempt of a ready task on an instance, which must be connected and serve the task's pool."""
 
+    def claim_ahead(self, entry: QueueEntry) -> None:
+        """Prepare a ready task, so that `start` need not wait for a commit. The task stays READY."""
+
     def expire(self, entry: QueueEntry, error: str = "") -> None:
         """End a waiting task that is out of time."""
 
@@ -111,6 +114,7 @@ class QueueEntry:
         "is_admitted",
         "is_in_outage",
         "is_resident",
+        "may_claim_ahead",
         "memory_mb",
         "name",
         "next_buffer",
@@ -183,6 +187,10 @@ class QueueEntry:
         """Whether it is a turn that has waited for admission, and has not started yet."""
         self.serves_turn = False
         """Whether the task is a turn that was admitted, started or not, or a descendant of one with the same user."""
+
+        # For lookahead.py.
+        self.may_claim_ahead = True
+        """False once this owner has been asked to claim it ahead, or has found such a claim."""
 
         # For deadlines.py.
         self.run: RunTiming | None = None

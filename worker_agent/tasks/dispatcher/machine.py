@@ -83,7 +83,7 @@ class Dispatcher:
         return self.pools[name]
 
     def advance(self) -> None:
-        """Fill the free slots of the pools that have changed or are due."""
+        """Fill the free slots of the pools that have changed or are due, and claim the next tasks ahead."""
         now_s = self.clock.monotonic()
         due = [pool for pool in self.pools.values() if pool.needs_fill or pool.wake_at_s <= now_s]
         while due:
@@ -92,6 +92,9 @@ class Dispatcher:
             # Filling one pool can change another. One that is only due again has reached CLAIMS_PER_TICK, and continues
             # in the next call.
             due = [pool for pool in self.pools.values() if pool.needs_fill]
+        for pool in self.pools.values():
+            if pool.lookahead.is_due:
+                pool.lookahead.claim()
 
     @property
     def wake_at_s(self) -> float:

@@ -27,6 +27,7 @@ from worker_agent.tasks.dispatcher.entries import Phase, QueueEntry, RunTiming
 from worker_agent.tasks.dispatcher.instances import VERSION_CHARS_MAX, AttachedInstance, Claim
 from worker_agent.tasks.dispatcher.limits import SlotLimits
 from worker_agent.tasks.dispatcher.load import LoadMeter
+from worker_agent.tasks.dispatcher.lookahead import Lookahead
 from worker_agent.tasks.dispatcher.obstacles import Obstacles, ended_attempts
 from worker_agent.tasks.dispatcher.pacing import StartPacer
 from worker_agent.tasks.dispatcher.queue_limits import QueueLimits
@@ -104,6 +105,7 @@ class Pool:
             forecast=self.forecast,
             meter=self.meter,
         )
+        self.lookahead = Lookahead(ready=self.ready, routing=self.routing, limits=self.limits)
         self._gates = FlowGates()
         self._clock = context.clock
         self._announcer = demand.Announcer(name, self.routing, reserved_slots=settings.reserved_slots)
@@ -229,6 +231,10 @@ class Pool:
         )
 
         self.meter.on_end(claim, result, duration_ms=duration_ms, now_ms=now_ms)
+        if self.ready.lanes:
+            self.lookahead.on_end(duration_ms=duration_ms, now_s=now_s)
+        else:
+            self.lookahead.size = 0
         entry.version = ""
         if has_succeeded:
             self.obstacles.note_recovery(entry.name, now_ms)

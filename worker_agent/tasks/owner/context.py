@@ -44,6 +44,11 @@ class OwnerContext:
     """The I/O work that the owners have requested. The driver starts these jobs and empties the list."""
     has_state_writes: bool = False
     """Whether an unsubmitted batch changes a user's state. If so, submit the batches before any other write."""
+    wants_group_commit: bool = False
+    """Whether, since the last tick, a task that was claimed ahead has ended before its start was durable.
+
+    Commits are most of the cost of such tasks, and no slot waits for them.
+    """
     corrupt: dict[str, CorruptData] = field(default_factory=dict)
     """By user id or system key, the error from reading its corrupt rows, which the owners then skip.
 

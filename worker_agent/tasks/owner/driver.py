@@ -31,7 +31,7 @@ _log = logging.getLogger(__name__)
 BUSY_COMMITS = 4
 """The number of commits in flight at which group commit starts."""
 BUSY_S = 0.1
-"""How long group commit stays on after `BUSY_COMMITS` commits were in flight at once."""
+"""How long group commit stays on after `BUSY_COMMITS` commits were in flight at once, or the node has asked for it."""
 BATCH_S = 0.015
 """How long the driver collects changes before it submits them, while group commit is on.
 
@@ -107,6 +107,7 @@ class Driver:
             self._fail(error, owner)
 
         tenure = Tenure(owner=owner, storage=storage, on_discarded=on_discarded, tasks=BackgroundTasks(on_error))
+        owner.shard.may_read = storage.may_read
         self.tenures[owner] = tenure
         self._tenure_of[owner.shard] = tenure
         self.node.add(owner)
@@ -274,7 +275,8 @@ class Driver:
         context.has_state_writes = False
         # Completing a batch can start a further tick, whose writes must not overtake these.
         complete = list(filter(self._submit, batches))
-        if batches and self._in_flight >= BUSY_COMMITS:
+        if context.wants_group_commit or (batches and self._in_flight >= BUSY_COMMITS):
+            context.wants_group_commit = False
             self._busy_until_s = self._loop.time() + BUSY_S
         for batch in complete:
             self._complete(batch)

@@ -78,6 +78,7 @@ class Loader:
         self._outbox = outbox
         self._leases = leases
         self._running: list[_Running] = []
+        self._claimed_ahead: list[_Running] = []
         self._waiting: list[_Placed] = []
 
     def load(self) -> Iterator[None]:
@@ -93,6 +94,9 @@ class Loader:
 
         for running in self._running:
             self._leases.adopt(running.entry, running.row)
+        # The last goes first, because each that has not started returns to the front of its queue.
+        for claimed in sorted(self._claimed_ahead, key=attrgetter("row.place"), reverse=True):
+            self._leases.search(claimed.entry, claimed.row)
         self._waiting.sort(key=attrgetter("place"))
         for count, waiting in enumerate(self._waiting, 1):
             entry = waiting.entry
@@ -130,7 +134,9 @@ class Loader:
         if entry.is_resident:
             self._residents.register(entry)
         placed = _Placed(place=row.place, entry=entry, line=row.line, is_taken=task.state == lifecycle.TAKEN)
-        if task.state == lifecycle.RUNNING:
+        if row.candidates:
+            self._claimed_ahead.append(_Running(entry, row))
+        elif task.state == lifecycle.RUNNING:
             self._running.append(_Running(entry, row))
         elif task.state == lifecycle.WAITING:
             entry.pool = self._placement.pool_of(task)

@@ -19,6 +19,7 @@ from coordinator.api.v1.user_pb2 import UserGeneration
 from coordinator.common.model.scope import Scope
 from worker_agent.cluster.storage.interface import Reader
 from worker_agent.tasks.dispatcher.entries import QueueEntry
+from worker_agent.tasks.owner.attempts.ahead import claim_ahead
 from worker_agent.tasks.owner.attempts.awaits import Awaits
 from worker_agent.tasks.owner.attempts.children import Children
 from worker_agent.tasks.owner.attempts.commits import Commits
@@ -448,6 +449,10 @@ class Owner:
     def start(self, entry: QueueEntry, instance_id: str) -> None:
         """Start an attempt of a ready task on an instance. See `Leases.start`."""
         self.leases.start(cast(LiveTask, entry), instance_id)
+
+    def claim_ahead(self, entry: QueueEntry) -> None:
+        """Store the claim of a ready task before it has a slot. See attempts/ahead.py."""
+        claim_ahead(cast(LiveTask, entry), context=self.context, table=self.table)
 
     def expire(self, entry: QueueEntry, error: str = "") -> None:
         """End a queued task as expired, or extend its time to live if it was held back on purpose."""

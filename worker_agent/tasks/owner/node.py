@@ -26,6 +26,7 @@ from coordinator.common.model.clock import LEASE_MARGIN
 from coordinator.common.model.errors import TaskNotFound
 from coordinator.fleet.tasks.model import task_hash
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
+from worker_agent.tasks.dispatcher.pool import Pool
 from worker_agent.tasks.owner.attempts.awaits import schedule_recheck
 from worker_agent.tasks.owner.clock_steps import ClockSteps
 from worker_agent.tasks.owner.context import OwnerContext
@@ -193,6 +194,15 @@ class TaskNode:
                 self._on_stray(attempts[attempt_id])
             else:
                 self._revoke_unknown(instance, attempt_id, task_id)
+        for load in frame.loads:
+            pool = self.dispatcher.pools.get(load.pool)
+            if pool and pool.lookahead.size and load.free:
+                self._fill_at_once(pool)
+
+    def _fill_at_once(self, pool: Pool) -> None:
+        """Start the tasks that are claimed ahead. The end of the tick may be delayed for a group commit."""
+        self._clock_steps.follow(self.owners, now_ms=self._clock.wall_ms(), monotonic_s=self._clock.monotonic())
+        pool.fill()
 
     def _on_heartbeat(self, instance: AttachedInstance, held: list[OwnerAttempt], sent_s: float) -> None:
         instance.confirm(Confirmation(sent_s=sent_s))
@@ -216,9 +226,13 @@ class TaskNode:
             owner = self.owner_at(task_hash(task_id))
         except TaskNotFound:  # The id is malformed.
             return
-        if owner:
-            revocation = OwnerMessage(attempt_id=attempt_id, revocation="the attempt is no longer current")
-            owner.table.gate_of(task_id).later(instance.send, revocation)
+        if owner is None:
+            return
+        current = owner.table.attempt_of(task_id)
+        if current and current.id == attempt_id and current.row.candidates:
+            return  # The owner is searching for it, and may ask this instance next.
+        revocation = OwnerMessage(attempt_id=attempt_id, revocation="the attempt is no longer current")
+        owner.table.gate_of(task_id).later(instance.send, revocation)
 
     # Ticks
 

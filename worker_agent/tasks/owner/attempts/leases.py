@@ -1,7 +1,8 @@
 """Start, adopt and end attempts. No I/O.
 
-An attempt's random id is durable in its task's row before its instance hears of it. The id leaves the row in the same
-write that gives the task its next state. node.py decides when an instance has lost an attempt.
+An attempt's random id is durable in its task's row before its instance hears of it. ahead.py may have stored it while
+the task was waiting. The id leaves the row in the same write that gives the task its next state. node.py decides when
+an instance has lost an attempt.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from worker_agent.tasks.dispatcher.entries import Phase
 from worker_agent.tasks.dispatcher.instances import VERSION_CHARS_MAX, AttachedInstance
 from worker_agent.tasks.owner import lifecycle
+from worker_agent.tasks.owner.attempts.ahead import may_start_at_once, new_attempt_id
 from worker_agent.tasks.owner.attempts.assignments import build_assignment
 from worker_agent.tasks.owner.attempts.awaits import Awaits
 from worker_agent.tasks.owner.attempts.budgets import Budgets
@@ -63,7 +65,7 @@ class Leases:
     # Starting
 
     def start(self, entry: LiveTask, instance_id: str) -> None:
-        """Store a new attempt of a ready task, and send its assignment to the instance once that write is durable."""
+        """Store a new attempt of a ready task, and send its assignment to the instance once its claim is durable."""
         pool = self._dispatcher.pools[entry.pool]
         is_additional = pool.limits.is_additional(entry)
         offer = pool.routing.offers[instance_id]
@@ -71,6 +73,12 @@ class Leases:
         row = self._table.row_of(entry)
         task = row.task
         now_ms = self._clock.wall_ms()
+        is_claimed = False
+        if row.candidates:
+            is_claimed = may_start_at_once(entry, row, offer)
+            del row.candidates[:]
+        if not is_claimed:
+            row.attempt_id = new_attempt_id(self._dispatcher.rng)
         lifecycle.start_attempt(
             task, instance_id=instance.id, incarnation=instance.incarnation, due_ms=entry.due_ms, now_ms=now_ms
         )
@@ -78,7 +86,6 @@ class Leases:
         task.attempts[-1].app_version = offer.status.app_version[:VERSION_CHARS_MAX]
         if instance.is_stateless and entry.stage:  # Its result must not start a stage with more rights than it has.
             task.pipeline.instance_pool = entry.pool
-        row.attempt_id = self._dispatcher.rng.getrandbits(63) + 1  # 0 stands for none.
         row.last_write = 0
         row.holder_address = instance.address
         entry.has_run = True
@@ -93,7 +100,11 @@ class Leases:
         message.assignment.is_additional = is_additional
         if entry.tenant in self._residents.by_tenant:
             self._residents.complete_assignment(entry, message.assignment)
-        entry.tenant.later(self._assign, attempt, message, instance.heard_sent_s)
+        if is_claimed:
+            attempt.await_start()
+            self._assign(attempt, message, instance.heard_sent_s)
+        else:
+            entry.tenant.later(self._assign, attempt, message, instance.heard_sent_s)
 
     def _assign(self, attempt: OwnerAttempt, message: OwnerMessage, claimed_s: float) -> None:
         """Send the assignment of a durable attempt, or undo the attempt if its instance no longer takes tasks.
@@ -128,7 +139,8 @@ class Leases:
         self._placement.move(entry, Phase.RUNNING)
         attempt = self._attach(entry, row, instance)
         attempt.granted_at_s = -math.inf  # The age of its grant is unknown, so renew it at the next check.
-        row.task.has_output = True  # Otherwise the next output would be measured as a very late first output.
+        if not row.candidates:  # Otherwise the next output would be measured as a very late first output.
+            row.task.has_output = True
         self.reclaim(attempt)
 
     def _attach(self, entry: LiveTask, row: TaskRow, instance: AttachedInstance) -> OwnerAttempt:
@@ -142,6 +154,39 @@ class Leases:
         pool.add_claim(attempt)
         self.running[attempt] = None
         return attempt
+
+    # A claim ahead that an earlier owner has stored. See ahead.py.
+
+    def search(self, entry: LiveTask, row: TaskRow) -> None:
+        """Adopt an attempt that may never have started, as if the first of the row's candidates held it."""
+        task = row.task
+        candidate = row.candidates[0]
+        if task.state == lifecycle.WAITING:
+            lifecycle.start_attempt(
+                task, instance_id="", incarnation="", due_ms=entry.due_ms, now_ms=self._clock.wall_ms()
+            )
+        task.attempts[-1].instance_id = candidate.instance_id
+        task.attempts[-1].incarnation = candidate.incarnation
+        row.holder_address = candidate.address
+        entry.has_run = True
+        entry.may_claim_ahead = False
+        self.adopt(entry, row)
+
+    def continue_search(self, attempt: OwnerAttempt) -> None:
+        """Ask the next candidate, because this one is gone or lacks the attempt. After the last, undo the attempt."""
+        row = attempt.row
+        del row.candidates[0]
+        if row.candidates:
+            self.detach(attempt)
+            self.search(attempt.entry, row)
+        else:
+            self.withdraw(attempt)
+
+    def end_search(self, attempt: OwnerAttempt) -> None:
+        """Store that the candidate which is being asked has accepted the attempt."""
+        del attempt.row.candidates[:]
+        self._table.store(attempt.tenant, attempt.row)
+        attempt.await_start()
 
     # Keeping
 
@@ -189,9 +234,13 @@ class Leases:
             self._dispatcher.pool(entry.pool).ready.move_to_front(entry)
 
     def lose(self, attempt: OwnerAttempt, why: str, *, backs_off: bool = False) -> None:
-        """End an attempt as lost, and tell its instance to stop it."""
+        """End an attempt as lost, and tell its instance to stop it. One that may not have started is not counted."""
         result = AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_LOST, error=f"instance {attempt.instance.id} {why}")
-        self.abort(attempt, result, backs_off=backs_off)
+        if attempt.row.candidates:
+            attempt.revoke(result.error)
+            self.continue_search(attempt)
+        else:
+            self.abort(attempt, result, backs_off=backs_off)
 
     def abort(self, attempt: OwnerAttempt, result: AttemptResult, *, backs_off: bool = True) -> None:
         """End an attempt that its instance still runs, and tell that to stop it."""
@@ -206,6 +255,8 @@ class Leases:
         attempt.unsaved.write()
         if not attempt.has_last_write:
             effects.note_missing_writes(row)
+        if attempt.is_start_pending:
+            self._context.wants_group_commit = True
         attempt.pool.before_end(attempt, result)
         self.detach(attempt)
         row.attempt_id = 0

@@ -31,6 +31,11 @@ class Receiver:
     def receive(self, attempt: OwnerAttempt, message: AttemptMessage) -> None:
         """Apply a message from the attempt's instance."""
         attempt.heard_at_s = attempt.instance.heard_at_s
+        if attempt.row.candidates:
+            if message.is_unknown and not message.was_accepted:
+                self._leases.continue_search(attempt)
+                return
+            self._leases.end_search(attempt)
         match message.WhichOneof("kind"):
             case "write":
                 self._writes.receive(attempt, message.write)

@@ -88,6 +88,9 @@ class Placement:
         """Store a task that has changed state and is not running. Finish it, queue it, or evict it until it is due."""
         task = row.task
         entry = self._table.entries.get(task.id)
+        if row.candidates:  # Its claim ahead was for the state that it has left.
+            del row.candidates[:]
+            row.attempt_id = 0
         if task.state in model.FINAL_STATES:
             self.on_finished(tenant, row, entry)
             return

@@ -89,6 +89,8 @@ class OwnerAttempt(Claim):
         """The instance's advertised capacity in which this attempt reserves a slot, until the assignment is sent."""
         self.granted_at_s = now_s
         self.reclaimed_at_s = now_s
+        self.is_start_pending = False
+        """Whether its handler may be running while the durable row has only its claim ahead (attempts/ahead.py)."""
 
         # Writes: attempts/writes.py. Invariant: row.last_write <= applied_write <= received_write.
         self.received_write = row.last_write
@@ -175,6 +177,14 @@ class OwnerAttempt(Claim):
         return notice
 
     # Storing
+
+    def await_start(self) -> None:
+        """Set `is_start_pending` until the tenant's changes so far are durable."""
+        self.is_start_pending = True
+        self.tenant.later(self._on_start_durable)
+
+    def _on_start_durable(self) -> None:
+        self.is_start_pending = False
 
     def store_soon(self) -> None:
         """Make the node's periodic check save the attempt, unless a write does so first."""

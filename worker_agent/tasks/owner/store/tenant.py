@@ -49,6 +49,8 @@ class Shard:
     """The batches of all tenants that have not been handed to the driver yet, in order."""
     is_loaded: bool = False
     """Whether all queued and running tasks are in memory."""
+    may_read: Callable[[], bool] = lambda: False
+    """Returns whether the shard's leases say that it has no other primary. The driver sets it."""
 
 
 class Unreadable(Exception):
@@ -189,6 +191,10 @@ class Tenant:
     def unsaved_keys(self, prefix: str) -> list[str]:
         """Return the keys with a prefix that have a pending write, other than a deletion."""
         return [key for key, value in self._unsaved(prefix).items() if value is not None]
+
+    def is_pending(self, key: str) -> bool:
+        """Return whether a row has a write that is not durable yet."""
+        return key in self._last_batch_of
 
     def _unsaved(self, prefix: str) -> dict[str, bytes | None]:
         return {key: batch.rows[key] for key, batch in self._last_batch_of.items() if key.startswith(prefix)}
