@@ -379,22 +379,20 @@ class Program:
 
     async def checkpoint(self) -> Checkpoint:
         """Upload the program's files, and return what stores them. Hold the lock until that is durable."""
-        self._files.copy.tree.doubt_recent()
         try:
-            root = await self._files.snapshot()
+            stored = await self._files.checkpoint()
         except OSError:
             if self._is_killed:  # The run has ended, and deleted its directory.
                 raise TaskCancelled("the resident has ended") from None
             raise
         if self._is_killed:  # Its directory may have been half deleted.
             raise ResidentError(f"resident {self._resident.name} ended before its files were stored")
-        stored = self._files.base = self._files.last
         limits = self._resources.settings.workspace
         size = CheckpointSize(
             bytes=stored.size_bytes, bytes_max=limits.bytes_max, files=len(stored.entries), files_max=limits.files_max
         )
         key = RESIDENT_PREFIX + self._resident.name
-        return Checkpoint(key=key, root=root, task_id=self._ctx.task_id, attempt=self._ctx.attempt, size=size)
+        return Checkpoint(key=key, root=stored.root, task_id=self._ctx.task_id, attempt=self._ctx.attempt, size=size)
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:

@@ -2,6 +2,7 @@
 
 - `added_s`: a turn's time beyond that of an empty handler. The first upload includes writing the files.
 - `stored_kib`: what one changed file adds to the user's blobs.
+- `step_cpu_ms`: the CPU time, in the worker and all its descendants, that one more step adds to a task.
 - `cpu_ms`: the CPU time, in the worker and all its descendants, of starting a sandbox, and of each program in it. The
   peer is bubblewrap alone, started for each program. They need bubblewrap.
 """
@@ -15,6 +16,7 @@ import statistics
 import subprocess
 import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -28,6 +30,7 @@ FILE_BYTES = 20_000
 TURNS = 10
 TIMEOUT_S = 600
 PROGRAMS = 20
+STEPS = 200
 BUBBLEWRAP = "bwrap --unshare-all --as-pid-1 --ro-bind / / --proc /proc --dev /dev --tmpfs /tmp true"
 
 
@@ -47,7 +50,7 @@ def run(emit: Emit, files: int = 10_000) -> None:
         samples = [time_s("turn", files=changed_files, file_bytes=FILE_BYTES) - bare_s for _ in range(turns)]
         emit(OURS, "added_s", statistics.median(samples), "s", {"case": case, **size}, samples)
 
-    def cpu_ms(turns: int, count: int) -> float:
+    def cpu_ms(turns: int, name: str, user: str, **arguments: int) -> float:
         worker = psutil.Process(cluster.process(cluster.worker_ids[0]).process_id)
 
         def total_s() -> float:
@@ -55,11 +58,17 @@ def run(emit: Emit, files: int = 10_000) -> None:
 
         before_s = total_s()
         for _ in range(turns):
-            client.tasks.submit("programs", {"count": count}, user="bob").result(timeout_s=TIMEOUT_S)
+            client.tasks.submit(name, arguments, user=user).result(timeout_s=TIMEOUT_S)
         return 1000 * (total_s() - before_s) / turns
 
+    def report_step(case: str, *, is_open: bool, changed_files: int) -> None:
+        steps_cpu_ms = partial(cpu_ms, 1, "steps", "ann", is_open=is_open, files=changed_files)
+        steps_cpu_ms(count=1)  # The copy may have to be restored first.
+        added_ms = steps_cpu_ms(count=1 + STEPS) - steps_cpu_ms(count=1)
+        emit(OURS, "step_cpu_ms", added_ms / STEPS, "ms", {"case": case, **size})
+
     def report_sandbox(turns: int) -> None:
-        none_ms, one_ms, many_ms = (cpu_ms(turns, count) for count in (0, 1, 1 + PROGRAMS))
+        none_ms, one_ms, many_ms = (cpu_ms(turns, "programs", "bob", count=count) for count in (0, 1, 1 + PROGRAMS))
         program_ms = (many_ms - one_ms) / PROGRAMS
         emit(OURS, "cpu_ms", one_ms - none_ms - program_ms, "ms", {"case": "sandbox"})
         emit(OURS, "cpu_ms", program_ms, "ms", {"case": "program"})
@@ -89,6 +98,9 @@ def run(emit: Emit, files: int = 10_000) -> None:
         used_bytes = client.blobs.usage("ann").used_bytes
         report("one changed file", TURNS, 1)
         emit(OURS, "stored_kib", (client.blobs.usage("ann").used_bytes - used_bytes) / TURNS / 1024, "KiB", size)
+        report_step("no workspace", is_open=False, changed_files=0)
+        report_step("no file touched", is_open=True, changed_files=0)
+        report_step("three changed files", is_open=True, changed_files=3)
         cluster.restart(cluster.worker_ids[0])
         wait_ready()
         report("cold restore", 1, 0)

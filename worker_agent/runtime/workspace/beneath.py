@@ -13,7 +13,7 @@ import re
 import stat
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Literal, NamedTuple
@@ -24,6 +24,8 @@ from worker_agent.common.sandbox.bubblewrap import WORKSPACE
 IS_POSIX = sys.platform != "win32"
 DEPTH_MAX = 100
 _FLAGS = sum(getattr(os, name, 0) for name in ("O_NOFOLLOW", "O_NONBLOCK", "O_BINARY"))
+_GONE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO, errno.EISDIR, errno.EINVAL)
+"""The `errno` values that mean that a directory entry was removed, or changed its type, since it was listed."""
 _NOT_ON_WINDOWS = re.compile(r'.*[\\:*?"<>|\0-\x1f].*|.*[. ]|(con|prn|aux|nul|com\d|lpt\d)(\..*)?', re.I | re.S)
 
 
@@ -103,6 +105,8 @@ class Directory:
         attempt = partial(os.open, self.entry(name), flags | _FLAGS, 0o644, dir_fd=self.descriptor)
         try:
             return attempt()
+        except BlockingIOError:  # Another thread has just asked whether it has a writer, which takes a lease.
+            return attempt()
         except PermissionError:
             mode = self.status(name).st_mode & 0o777 | needed_mode
             with suppress(NotImplementedError, ValueError):  # It has just become a link.
@@ -113,6 +117,60 @@ class Directory:
 def open_root(root: str) -> Directory:
     """Open a workspace's root directory. Its path is trusted, because sandboxed programs cannot change it."""
     return Directory(os.path.dirname(root)).child(os.path.basename(root))
+
+
+class _OpenDirectory(NamedTuple):
+    path: str
+    directory: Directory
+
+
+class Cursor:
+    """Opens the paths of one tree. It keeps the last directory open, because the next path is usually beneath it."""
+
+    def __init__(self, root: str) -> None:
+        self.root = root
+        self._open: _OpenDirectory | None = None
+
+    def open(self, path: str) -> Directory:
+        """Open a directory by its relative path. It stays open until the next call."""
+        if self._open and self._open.path == path:
+            return self._open.directory
+        if not self._open or (self._open.path and not path.startswith(f"{self._open.path}/")):
+            self.close()
+            self._open = _OpenDirectory("", open_root(self.root))
+        while self._open.path != path:
+            current = self._open
+            name = path.removeprefix(current.path).removeprefix("/").partition("/")[0]
+            child = current.directory.child(name)
+            self.close()
+            self._open = _OpenDirectory(posixpath.join(current.path, name), child)
+        return self._open.directory
+
+    def locate(self, path: str) -> tuple[Directory, str]:
+        """Return the open directory that holds a path, and the path's name in it."""
+        directory, _, name = path.rpartition("/")
+        return self.open(directory), name
+
+    def file(self, path: str, flags: int) -> AbstractContextManager[int]:
+        """See `Directory.file`."""
+        directory, name = self.locate(path)
+        return directory.file(name, flags)
+
+    def close(self) -> None:
+        """Close the directory that is open, if any."""
+        if self._open:
+            self._open.directory.close()
+            self._open = None
+
+
+@contextmanager
+def unless_gone() -> Iterator[None]:
+    """Leave the block without an error if an entry was removed, or changed its type, since it was listed."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in _GONE:
+            raise
 
 
 def read_file(root: str, path: str, bytes_max: int) -> bytes:

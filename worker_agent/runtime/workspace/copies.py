@@ -18,10 +18,11 @@ from coordinator.common.runtime.files import remove_tree
 from worker_agent.common.process.temporary import own_directory
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.common.sandbox.disk import measure_spare_bytes
+from worker_agent.runtime.workspace.inventory import Listing
 from worker_agent.runtime.workspace.manifest import Manifest
 from worker_agent.runtime.workspace.programs import DISK_FACTOR
 from worker_agent.runtime.workspace.threads import in_own_thread
-from worker_agent.runtime.workspace.tree import Listing, Tree
+from worker_agent.runtime.workspace.tree import Tree
 
 FILE_COST_BYTES = 16 << 10
 """The overhead that each file, link or directory counts towards the cache's size, to limit inodes and memory too."""

@@ -11,12 +11,13 @@ anywhere, because only a sandbox ever follows it.
 from __future__ import annotations
 
 import hashlib
+import heapq
 import json
 import posixpath
 import re
 import zlib
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -64,6 +65,36 @@ class Root(NamedTuple):
     program_version: str
 
 
+class Line(NamedTuple):
+    """A position in the list of all files and chunks."""
+
+    path: str
+    number: int
+    """0 for the entry itself, and from 1 for its chunks."""
+
+
+class Page(NamedTuple):
+    """An encoded page. It stays the same until an entry from `first` to `following` changes, or a chunk of it moves."""
+
+    name: str
+    data: bytes
+    first: Line
+    following: Line | None
+    """The first line of the next page, if there is one."""
+    packs: frozenset[str]
+    """The packs that hold its chunks."""
+
+
+class Index(NamedTuple):
+    """What lets the next version be derived without going through all files; see draft.py. It is not stored."""
+
+    uses: dict[str, int]
+    """How often each chunk or page is used."""
+    live_bytes: Mapping[str, int]
+    """How much of each pack is in use."""
+    pages: list[Page]
+
+
 @dataclass(frozen=True)
 class Manifest:
     """The file list and storage locations of one version of a workspace. The default is the empty workspace."""
@@ -78,6 +109,8 @@ class Manifest:
     pages: dict[str, bytes] = field(default_factory=dict)
     program_version: str = ""
     """The newest version of a resident's program that may have written these files, or "" if none was named."""
+    index: Index | None = None
+    """Only a version that this process has made has one."""
 
     @cached_property
     def size_bytes(self) -> int:
@@ -120,17 +153,24 @@ def content_digest(entry: FileEntry | None) -> str:
     return chunk_hash(repr([entry.kind, entry.target, *entry.chunks]).encode())
 
 
-def earlier_contents(new: Manifest, olds: Iterable[Manifest], *, paths_max: int) -> dict[str, list[str]]:
-    """Return the shallowest paths whose contents differ in older versions, each with their `content_digest`s there."""
-    found: dict[str, list[str]] = {}
-    for old in olds:
-        for path in changed_paths(old.entries, new.entries):
-            digest = content_digest(old.entries.get(path))
-            if digest != content_digest(new.entries.get(path)):
-                found.setdefault(path, []).append(digest)
-    # A name that is no UTF-8 could not be stored.
-    paths = sorted(filter(str.isprintable, found), key=lambda path: (path.count("/"), path))
-    return {path: found[path] for path in paths[:paths_max]}
+class EarlierContents:
+    """The paths whose contents differ in some older versions, each with their `content_digest`s there."""
+
+    def __init__(self, olds: Sequence[Manifest]) -> None:
+        self._olds = olds
+        self._digests: dict[tuple[int, str], list[str]] = {}
+        """By depth and path."""
+
+    def update(self, new: Manifest, changed: Iterable[str], *, paths_max: int) -> dict[str, list[str]]:
+        """Compare the paths that have changed since the last call, and return the shallowest of all that differ."""
+        for path in filter(str.isprintable, changed):  # A name that is no UTF-8 could not be stored.
+            current = content_digest(new.entries.get(path))
+            earlier = [content_digest(old.entries.get(path)) for old in self._olds]
+            key = (path.count("/"), path)
+            self._digests[key] = [digest for digest in earlier if digest != current]
+            if not self._digests[key]:
+                del self._digests[key]
+        return {path: self._digests[depth, path] for depth, path in heapq.nsmallest(paths_max, self._digests)}
 
 
 def find_conflict(ours: Mapping[str, FileEntry | None], theirs: Mapping[str, FileEntry | None]) -> str | None:
@@ -148,12 +188,9 @@ def _is_directory(entry: FileEntry | None) -> bool:
     return entry is not None and entry.kind == "directory"
 
 
-def packs_to_rewrite(packs: Mapping[str, Reference], used: Iterable[Place]) -> set[str]:
+def packs_to_rewrite(packs: Mapping[str, Reference], live_bytes: Mapping[str, int]) -> set[str]:
     """Return the packs whose chunks should be stored again, because they are mostly garbage or too many."""
-    live = Counter[str]()
-    for place in used:
-        if place.pack in packs:
-            live[place.pack] += place.size_bytes
+    live = {name: size for name, size in live_bytes.items() if size and name in packs}
     wasteful = {name for name, size in live.items() if packs[name].size_bytes - size > max(size, PART_BYTES)}
     small = sorted((name for name, size in live.items() if size < PACK_BYTES // 4), key=live.__getitem__)
     if len(small) <= SMALL_PACKS_MAX:
@@ -162,21 +199,51 @@ def packs_to_rewrite(packs: Mapping[str, Reference], used: Iterable[Place]) -> s
     return wasteful.union(small[:-kept_count])
 
 
-def encode_pages(entries: Mapping[str, FileEntry], places: Mapping[str, Place]) -> Iterator[bytes]:
-    """Yield the pages for these entries. Each entry is a line, followed by a line for each of its chunks."""
-    page: list[tuple[Any, ...]] = []
-    for path in sorted(entries):
+def encode_pages(
+    paths: Sequence[str], entries: Mapping[str, FileEntry], places: Mapping[str, Place], kept: Iterable[Page] = ()
+) -> Iterator[Page]:
+    """Yield the pages for these entries. Each entry is a line, followed by a line for each of its chunks.
+
+    `paths` are the entries' keys, sorted. A page of `kept` is used wherever a page begins at its first line.
+    """
+    by_first_line = {page.first: page for page in kept}
+    first = Line(paths[0], 0) if paths else None
+    while first:
+        page = by_first_line.get(first) or _encode_page(first, paths, entries, places)
+        yield page
+        first = page.following
+
+
+def _encode_page(
+    first: Line, paths: Sequence[str], entries: Mapping[str, FileEntry], places: Mapping[str, Place]
+) -> Page:
+    lines: list[tuple[Any, ...]] = []
+    packs = set()
+    following = None
+    is_complete = False
+    for path, number in _lines_from(first, paths, entries):
+        if is_complete:
+            following = Line(path, number)
+            break
         entry = entries[path]
-        entry_fields = (entry.kind, entry.mode, entry.modified_ns, entry.size_bytes, entry.target)
-        chunk_lines = [(chunk, places[chunk]) for chunk in entry.chunks]
-        for name, fields in [(path, entry_fields), *chunk_lines]:
-            page.append((name, *fields))
-            is_boundary = zlib.crc32(name.encode(errors="surrogateescape")) % PAGE_LINES_MEAN == 0
-            if len(page) >= (PAGE_LINES_MIN if is_boundary else PAGE_LINES_MAX):
-                yield _dump(page)
-                page = []
-    if page:
-        yield _dump(page)
+        if number:
+            name = entry.chunks[number - 1]
+            lines.append((name, *places[name]))
+            packs.add(places[name].pack)
+        else:
+            name = path
+            lines.append((name, entry.kind, entry.mode, entry.modified_ns, entry.size_bytes, entry.target))
+        is_boundary = zlib.crc32(name.encode(errors="surrogateescape")) % PAGE_LINES_MEAN == 0
+        is_complete = len(lines) >= (PAGE_LINES_MIN if is_boundary else PAGE_LINES_MAX)
+    data = _dump(lines)
+    return Page(name=chunk_hash(data), data=data, first=first, following=following, packs=frozenset(packs))
+
+
+def _lines_from(first: Line, paths: Sequence[str], entries: Mapping[str, FileEntry]) -> Iterator[tuple[str, int]]:
+    for position in range(bisect_left(paths, first.path), len(paths)):
+        path = paths[position]
+        for number in range(first.number if path == first.path else 0, 1 + len(entries[path].chunks)):
+            yield path, number
 
 
 def encode_root(packs: Mapping[str, Reference], pages: Iterable[tuple[str, Place]], program_version: str = "") -> bytes:

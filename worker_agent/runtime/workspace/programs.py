@@ -21,7 +21,7 @@ from worker_agent.common.sandbox.policy import EgressPolicy
 from worker_agent.common.sandbox.proxy import Gate
 from worker_agent.errors import Outage, WorkspaceTooLarge
 from worker_agent.runtime.replay.entries.file_writers import Writers
-from worker_agent.runtime.workspace.tree import Limits
+from worker_agent.runtime.workspace.inventory import Limits
 
 DISK_FACTOR = 2
 """While they run, programs may fill the workspace to this many times its limits."""

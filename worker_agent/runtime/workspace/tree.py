@@ -4,43 +4,36 @@ No link is followed, even if a program changes the tree meanwhile; see beneath.p
 
 A file is read again unless its inode, size, modification time and change time are as before. No program can set the
 change time, but it has a coarse clock, so it is trusted only once that clock has moved on.
+
+A write through `mmap` changes the times only if its page was clean. So while steps are recorded, a file that has a
+writer is flushed to disk before it is read.
 """
 
 from __future__ import annotations
 
-import errno
 import os
 import posixpath
 import stat
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Container, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Container, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
 from worker_agent.common.sandbox.disk import NO_SPACE_TEXT, measure_spare_bytes
-from worker_agent.errors import Outage, WorkspaceTooLarge
-from worker_agent.runtime.workspace.beneath import DEPTH_MAX, IS_POSIX, Directory, open_root
-from worker_agent.runtime.workspace.manifest import CHUNK_BYTES, FileEntry, ancestors, chunk_hash, stays_inside
+from worker_agent.errors import Outage
+from worker_agent.runtime.workspace import watch
+from worker_agent.runtime.workspace.beneath import IS_POSIX, Cursor, unless_gone
+from worker_agent.runtime.workspace.inventory import Inventory, Limits, Listing
+from worker_agent.runtime.workspace.manifest import CHUNK_BYTES, FileEntry, chunk_hash, stays_inside
 
-PATH_BYTES_MAX = 1024
 TICK_S_MAX = 0.02
-_GONE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO, errno.EISDIR, errno.EINVAL)
-"""The `errno` values that mean that a directory entry was removed, or changed its type, since it was listed."""
 
-Listing = dict[str, os.stat_result]
-"""The `lstat` result of everything in a tree, by relative path. A directory comes before its entries."""
 Missing = dict[str, list[tuple[str, int]]]
 """The chunks that must be downloaded: for each chunk's hash, the (file path, offset) pairs to write it to."""
-
-
-class Limits(NamedTuple):
-    """A workspace's maximum total file size, and its maximum number of files and directories (`WorkspaceSettings`)."""
-
-    bytes_max: int
-    files_max: int
 
 
 class _Content(NamedTuple):
@@ -49,11 +42,6 @@ class _Content(NamedTuple):
     signature: tuple[int, int, int, int]
     chunks: tuple[str, ...]
     changed_ns: int
-
-
-class _OpenDirectory(NamedTuple):
-    path: str
-    directory: Directory
 
 
 class Tree:
@@ -76,71 +64,116 @@ class Tree:
         self._known: dict[str, _Content] = {}
         self._recent: set[str] = set()
         """The paths in `_known` that were cached while the task ran, and so may have changed unnoticed."""
-        self._open: _OpenDirectory | None = None
-        """The directory that was used last. The next path is usually in it, or beneath it."""
+        self._cursor = Cursor(path)
+        self._inventory = Inventory(self._cursor)
+        self._is_altered = False
+        """Whether `prepare` has changed anything since `create_and_scan`."""
+        self._finds_writers = False
 
     def begin(self, *, is_exposed: bool) -> None:
         """Set `is_exposed` and forget the omitted links, when the workspace is opened."""
         self.is_exposed = is_exposed
         self._omitted = {}
 
+    def end(self) -> None:
+        """Stop watching and free the listing, when the workspace is closed. It is quick after `scan`."""
+        self._inventory.stop_watching()
+        self._inventory = Inventory(self._cursor)
+        self._finds_writers = False
+
     def create_and_scan(self, limits: Limits) -> Listing:
         """Like `scan`, for a copy that is about to be restored. It may be new, or have been deleted meanwhile."""
         copy_directory = Path(self.path).parent
         for directory in (copy_directory.parent, copy_directory, Path(self.path)):
             directory.mkdir(0o700, parents=True, exist_ok=True)
+        self._is_altered = False
         return self.scan(limits)
 
+    def begin_steps(self, limits: Limits) -> None:
+        """Watch the tree, where that is possible. It must have just been restored, and not been used since."""
+        if not self._can_be_watched:
+            return
+        if self._is_altered:
+            self.scan(limits)
+        self._inventory.allow_watching()
+        self._finds_writers = True
+
     def scan(self, limits: Limits) -> Listing:
-        """List the tree. Raises WorkspaceTooLarge at the first entry beyond a limit."""
-        listing = Listing()
-        size_bytes = 0
-        pending = [""]
+        """List the whole tree, and stop watching it. Raises WorkspaceTooLarge at the first entry beyond a limit."""
+        self._inventory.stop_watching()
+        return self.update(limits)
+
+    def update(self, limits: Limits) -> Listing:
+        """Like `scan`, but a tree that is watched is listed only where it may have changed."""
         self._check_exists()
         with self.operation():
-            while pending:
-                for path, status in self._list(pending.pop()):
-                    listing[path] = status
-                    if stat.S_ISDIR(status.st_mode):
-                        pending.append(path)
-                    elif stat.S_ISREG(status.st_mode):
-                        size_bytes += status.st_size
-                    _check(path, len(listing), size_bytes, limits)
-        self._known = {path: content for path, content in self._known.items() if path in listing}
+            self._inventory.update(limits)
+        listing = self._inventory.listing
+        changed = self._inventory.changed
+        for path in list(self._known) if changed is None else changed:
+            if path not in listing:
+                self._known.pop(path, None)
         return listing
 
+    def is_unchanged(self) -> bool:
+        """Return whether the tree is certainly as it was at `mark_stored`. An event loop may call this."""
+        return self._inventory.changed == set() and self._inventory.watch.is_quiet()
+
+    def mark_stored(self) -> None:
+        """Note that the changes from `read` are stored. The next call gets that version as `old`."""
+        self._inventory.changed = set()
+
     def read(
-        self, listing: Listing, entries: dict[str, FileEntry], stored: Container[str]
+        self, old: Mapping[str, FileEntry], changes: dict[str, FileEntry | None], stored: Container[str]
     ) -> Iterator[tuple[str, bytes]]:
-        """Fill `entries`, and yield the hash and data of every chunk that may not be among the stored ones."""
+        """Compare the last listing with `old`, and yield the hash and data of every chunk that may not be stored.
+
+        `changes` gets each entry that differs, and None for each that is gone.
+        """
+        listing = self._inventory.listing
+        changed = self._inventory.changed
+        paths: Iterable[str] = [*listing, *(old.keys() - listing.keys())] if changed is None else sorted(changed)
+        entries: dict[str, FileEntry] = {}
         self.special = []
         now_ns = 0
-        for path, status in listing.items():
+        for path in paths:
+            status = listing.get(path)
+            if status is None:
+                continue
             if stat.S_ISDIR(status.st_mode):
                 entries[path] = FileEntry("directory", status.st_mode & 0o777 | 0o700)
             elif stat.S_ISLNK(status.st_mode):
-                with _unless_gone():
+                with unless_gone():
                     self._read_link(path, entries)
             elif not stat.S_ISREG(status.st_mode):
                 self.special.append(path)
             else:
                 chunks = self._unchanged(path, status)
-                if chunks is not None and all(each in stored for each in chunks):
+                if chunks is not None and _are_stored(chunks, old.get(path), stored):
                     entries[path] = _file(status, status.st_size, chunks)
                     continue
                 now_ns = now_ns or self._next_tick()
-                with _unless_gone():
+                with unless_gone():
                     yield from self._read_file(path, status, now_ns, entries)
-        # An omitted link stays for as long as its directory does, unless something has taken its place.
-        for path, link in self._omitted.items():
-            parent = entries.get(posixpath.dirname(path))
-            if "/" not in path or (parent and parent.kind == "directory"):
-                entries.setdefault(path, link)
+        changes.update({path: entries.get(path) for path in paths if entries.get(path) != old.get(path)})
+        self._keep_omitted(old, changes)
         self._check_exists()
+
+    def _keep_omitted(self, old: Mapping[str, FileEntry], changes: dict[str, FileEntry | None]) -> None:
+        """Keep each omitted link for as long as its directory stays, unless something has taken its place."""
+        for path, link in self._omitted.items():
+            if path in self._inventory.listing and changes.get(path, old.get(path)):
+                continue
+            directory = posixpath.dirname(path)
+            parent = changes.get(directory, old.get(directory))
+            has_directory = not directory or (parent and parent.kind == "directory")
+            changes[path] = link if has_directory else None
+            if changes[path] == old.get(path):
+                del changes[path]
 
     def read_chunk(self, path: str, index: int) -> bytes:
         """Return one chunk of a file, or nothing if the file is gone."""
-        with _unless_gone(), self._open_file(path, os.O_RDONLY) as file:
+        with unless_gone(), self._cursor.file(path, os.O_RDONLY) as file:
             return _read_at(file, CHUNK_BYTES, index * CHUNK_BYTES)
         return b""
 
@@ -163,6 +196,8 @@ class Tree:
         No content is written yet. Return the missing chunks for `write`, and the paths of the files for `finish`.
         """
         omitted = {path: entry for path, entry in wanted.items() if entry and self._is_omitted(path, entry)}
+        if self._inventory.changed is not None:  # No event reports these.
+            self._inventory.changed.update(omitted, (path for path in self._omitted if path in wanted))
         self._omitted = {path: entry for path, entry in self._omitted.items() if path not in wanted} | omitted
         wanted = {**wanted, **dict.fromkeys(omitted)}  # They must not be on the disk.
         missing: Missing = defaultdict(list)
@@ -192,7 +227,8 @@ class Tree:
             else:
                 remaining[path] = status
         for path, status in reversed(doomed.items()):
-            directory, name = self._locate(path)
+            self._is_altered = True
+            directory, name = self._cursor.locate(path)
             remove = os.rmdir if stat.S_ISDIR(status.st_mode) else os.unlink
             remove(directory.entry(name), dir_fd=directory.descriptor)
         return remaining
@@ -204,9 +240,10 @@ class Tree:
 
     def _prepare_file(self, path: str, entry: FileEntry, found: os.stat_result | None, missing: Missing) -> None:
         """Give a file its size, and add the chunks that it lacks to `missing`."""
+        self._is_altered = True
         present = self._unchanged(path, found) if found else ()
         self._known.pop(path, None)
-        with self._open_file(path, os.O_RDWR | os.O_CREAT) as file:
+        with self._cursor.file(path, os.O_RDWR | os.O_CREAT) as file:
             os.ftruncate(file, entry.size_bytes)
             if present is None:
                 present = tuple(chunk_hash(data) for data in _chunks(file, entry.size_bytes))
@@ -225,7 +262,7 @@ class Tree:
         with self.operation():
             for chunk, data in chunks.items():
                 for path, offset in missing[chunk]:
-                    with self._open_file(path, os.O_RDWR) as file:
+                    with self._cursor.file(path, os.O_RDWR) as file:
                         os.lseek(file, offset, os.SEEK_SET)
                         written = 0
                         while written < len(data):
@@ -239,9 +276,10 @@ class Tree:
                 if sys.platform == "win32":
                     os.utime(os.path.join(self.path, path), ns=(entry.modified_ns, entry.modified_ns))
                     continue
-                with self._open_file(path, os.O_RDONLY) as file:
+                with self._cursor.file(path, os.O_RDONLY) as file:
                     os.fchmod(file, entry.mode)
                     os.utime(file, ns=(entry.modified_ns, entry.modified_ns))
+                    self._flush_mappings(file, path)
                     written[path] = _content(os.fstat(file), entry.chunks)
         now_ns = self._next_tick() if written else 0
         for path, content in written.items():
@@ -253,7 +291,7 @@ class Tree:
         try:
             yield
         finally:
-            self._close_directory()
+            self._cursor.close()
 
     def _check_exists(self) -> None:
         """Raise OSError if the whole copy has been deleted, so that this is not stored as a deletion of its files."""
@@ -264,11 +302,14 @@ class Tree:
             return
         raise OSError(f"the workspace's copy in {self.path} was deleted while it was in use; its last version is kept")
 
-    def _list(self, path: str) -> Iterator[tuple[str, os.stat_result]]:
-        prefix = f"{path}/" if path else ""
-        with _unless_gone():
-            for name, status in self._open_directory(path).statuses():
-                yield prefix + name, status
+    @cached_property
+    def _can_be_watched(self) -> bool:
+        return watch.is_supported(os.path.dirname(self.path))
+
+    def _flush_mappings(self, file: int, path: str) -> None:
+        """Make the next write through a mapping change the file's times."""
+        if self._finds_writers and self._inventory.watch.add_file(file, path):
+            os.fsync(file)
 
     def _read_link(self, path: str, entries: dict[str, FileEntry]) -> None:
         target = self._link_target(path)
@@ -277,7 +318,7 @@ class Tree:
         entries[path] = FileEntry("link", target=target)
 
     def _link_target(self, path: str) -> str:
-        directory, name = self._locate(path)
+        directory, name = self._cursor.locate(path)
         return os.readlink(directory.entry(name), dir_fd=directory.descriptor)
 
     def _is_omitted(self, path: str, entry: FileEntry) -> bool:
@@ -287,7 +328,8 @@ class Tree:
         self, path: str, listed: os.stat_result, now_ns: int, entries: dict[str, FileEntry]
     ) -> Iterator[tuple[str, bytes]]:
         self._known.pop(path, None)
-        with self._open_file(path, os.O_RDONLY) as file:
+        with self._cursor.file(path, os.O_RDONLY) as file:
+            self._flush_mappings(file, path)
             status = os.fstat(file)
             chunks = []
             size_bytes = 0
@@ -311,13 +353,15 @@ class Tree:
 
     def _make(self, path: str, entry: FileEntry, found: os.stat_result | None) -> None:
         if not found:
-            directory, name = self._locate(path)
+            self._is_altered = True
+            directory, name = self._cursor.locate(path)
             if entry.kind == "link":
                 os.symlink(entry.target, name, dir_fd=directory.descriptor)
             else:
                 os.mkdir(directory.entry(name), 0o700, dir_fd=directory.descriptor)
         if entry.kind == "directory" and (not found or stat.S_IMODE(found.st_mode) != entry.mode):
-            descriptor = self._open_directory(path).descriptor
+            self._is_altered = True
+            descriptor = self._cursor.open(path).descriptor
             if descriptor is not None:  # Windows has neither descriptors of directories nor modes.
                 os.fchmod(descriptor, entry.mode | 0o700)
 
@@ -348,34 +392,6 @@ class Tree:
                 return last_ns
             time.sleep(0.001)
 
-    def _locate(self, path: str) -> tuple[Directory, str]:
-        directory, _, name = path.rpartition("/")
-        return self._open_directory(directory), name
-
-    def _open_directory(self, path: str) -> Directory:
-        """Open a directory by its relative path. It stays open until the next call, or the end of `operation`."""
-        if self._open and self._open.path == path:
-            return self._open.directory
-        if not self._open or self._open.path not in ("", *ancestors(path)):
-            self._close_directory()
-            self._open = _OpenDirectory("", open_root(self.path))
-        while self._open.path != path:
-            current = self._open
-            name = path.removeprefix(current.path).removeprefix("/").partition("/")[0]
-            child = current.directory.child(name)
-            self._close_directory()
-            self._open = _OpenDirectory(posixpath.join(current.path, name), child)
-        return self._open.directory
-
-    def _close_directory(self) -> None:
-        if self._open:
-            self._open.directory.close()
-            self._open = None
-
-    def _open_file(self, path: str, flags: int) -> AbstractContextManager[int]:
-        directory, name = self._locate(path)
-        return directory.file(name, flags)
-
 
 def _read_at(file: int, size_bytes: int, offset: int) -> bytes:
     os.lseek(file, offset, os.SEEK_SET)  # Windows has no pread.
@@ -404,25 +420,5 @@ def _signature(status: os.stat_result) -> tuple[int, int, int, int]:
     return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
-def _check(path: str, files: int, size_bytes: int, limits: Limits) -> None:
-    if size_bytes > limits.bytes_max:
-        problem = f"over {limits.bytes_max} bytes"
-        advice = "delete files or raise workspace.bytes_max"
-    elif files > limits.files_max:
-        problem = f"over {limits.files_max} files and directories"
-        advice = "delete some or raise workspace.files_max"
-    elif len(path) > DEPTH_MAX and (path.count("/") >= DEPTH_MAX or len(os.fsencode(path)) > PATH_BYTES_MAX):
-        problem = f"a path of over {DEPTH_MAX} levels or {PATH_BYTES_MAX} bytes"
-        advice = "shorten it"
-    else:
-        return
-    raise WorkspaceTooLarge(f"the workspace has {problem}, at {path!r:.100}; its last version is kept; {advice}")
-
-
-@contextmanager
-def _unless_gone() -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        if error.errno not in _GONE:
-            raise
+def _are_stored(chunks: tuple[str, ...], old: FileEntry | None, stored: Container[str]) -> bool:
+    return (old is not None and old.chunks == chunks) or all(each in stored for each in chunks)

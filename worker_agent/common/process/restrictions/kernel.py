@@ -1,4 +1,4 @@
-"""The Linux system calls that confine a process. They raise OSError.
+"""The Linux system calls that Python lacks, most of which confine a process. They raise OSError.
 
 Every cron run imports this module before it starts, so it imports nothing slow. The Landlock packages on PyPI cover
 neither mounts nor capabilities.
@@ -24,8 +24,13 @@ _PR_SET_PDEATHSIG = 1
 _SIGKILL = 9
 _CAPABILITY_VERSION_3 = 0x20080522
 _MFD_CLOEXEC = 1
+_IN_NONBLOCK, _IN_CLOEXEC = 0o4000, 0o2000000
+_F_SETSIG, _F_SETLEASE, _F_RDLCK, _F_UNLCK = 10, 1024, 0, 2
+_SIGURG = 23
+_STATFS_BYTES_MAX = 256
 
 _libc = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
+_libc_with_gil = ctypes.PyDLL(None) if sys.platform == "linux" else None
 
 
 def _call(function: str, *arguments: int | bytes | None, what: str = "") -> int:
@@ -97,6 +102,37 @@ def open_pidfd(process_id: int) -> int:
 def create_memory_file(name: str) -> int:
     """Return the descriptor of a new file in memory. Portable builds of Python lack `os.memfd_create` too."""
     return _call("memfd_create", name.encode(), _MFD_CLOEXEC)
+
+
+def file_system_type(path: str) -> int:
+    """Return the magic number of a path's file system."""
+    status = ctypes.create_string_buffer(_STATFS_BYTES_MAX)
+    _call("statfs", os.fsencode(path), ctypes.addressof(status), what=path)
+    return ctypes.c_ulong.from_buffer(status).value
+
+
+def create_inotify() -> int:
+    """Return the descriptor of a new inotify instance. Reading it never blocks."""
+    return _call("inotify_init1", _IN_NONBLOCK | _IN_CLOEXEC)
+
+
+def add_watch(inotify: int, path: str, events: int) -> int:
+    """Watch the inode at a path, and return the watch's number. An inode keeps its number."""
+    return _call("inotify_add_watch", inotify, os.fsencode(path), events, what=path)
+
+
+def may_have_writer(descriptor: int) -> bool:
+    """Return whether any process may have a file open or mapped for writing. `descriptor` must be read-only.
+
+    The kernel grants a read lease only if none has. The lease is given back at once. A writer that arrives in between
+    waits for that, and causes a signal, which is therefore set to one that processes ignore.
+    """
+    assert _libc_with_gil
+    # `map` keeps the GIL between the calls. Otherwise a thread could take it, and wait for the lease while it holds it.
+    commands = (_F_SETSIG, _F_SETLEASE, _F_SETLEASE)
+    values = (_SIGURG, _F_RDLCK, _F_UNLCK)
+    _, lease_result, _ = list(map(_libc_with_gil.fcntl, [descriptor] * 3, commands, values, strict=True))
+    return bool(lease_result)
 
 
 def join_namespaces(process_id: int, flags: int) -> None:
