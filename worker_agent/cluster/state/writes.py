@@ -545,7 +545,7 @@ def read(request: state_pb2.ReadRequest, reader: Reader) -> state_pb2.ReadRespon
     with reader.transaction():
         if request.HasField("log") and (page := log_rows.read_page(reader, request.user, keys[0], request.log)):
             return state_pb2.ReadResponse(log=page)
-        if len(keys) > LOAD_BATCH_ITEMS and reader.size(request.user).bytes > READ_BYTES_MAX:
+        if len(keys) > LOAD_BATCH_ITEMS and reader.size(request.user, is_exact=False).bytes > READ_BYTES_MAX:
             for _ in _items(request.user, keys, reader):
                 pass
         items = reader.get(request.user, keys)
@@ -577,7 +577,7 @@ def _scan(request: state_pb2.ScanRequest, reader: Reader) -> state_pb2.ScanRespo
         keys = [key for key in keys if request.include_hidden or key < SYSTEM_PREFIX]
         page = [state_pb2.Item(key=key) for key in keys[:limit]]
         return state_pb2.ScanResponse(items=page, next_key=keys[limit] if len(keys) > limit else "")
-    is_small = reader.size(request.user).bytes <= READ_BYTES_MAX
+    is_small = reader.size(request.user, is_exact=False).bytes <= READ_BYTES_MAX
     found: list[StateItem] = []
     total = 0
     while len(found) <= limit:

@@ -16,6 +16,7 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 from itertools import islice
 
+from google.protobuf.message import DecodeError
 from msgspec import structs
 
 from coordinator.api.v1 import replication_pb2
@@ -39,6 +40,16 @@ BUFFER_BYTES_MAX = 1 << 20
 
 Both limits are low because the shard's writes wait for the whole flush.
 """
+BUFFER_ROWS_MAX = 2_048
+"""Buffered rows of bulk writes that trigger a flush too.
+
+A megabyte holds 60,000 deletions. Every scan of their user would pass over them on the event loop, and `added` would
+look up each of them there, at about 10 microseconds.
+"""
+BULK_ROWS_MIN = 100
+"""The number of rows from which a record is a bulk write. Turns write few, and gain from rare flushes."""
+BULK_BYTES_MIN = 2 << 10
+"""A smaller record is not decoded to count its rows."""
 ABSENT_KEYS_MAX = 32
 COUNTED_RECORDS_MAX = 32
 """Maximum buffered records for which `WriteBuffer.added` recomputes its counts while the shard is being written.
@@ -50,6 +61,15 @@ Counting looks up each buffered row in SQLite, so a longer buffer is counted onl
 def is_small_batch(records: Sequence[LogRecord]) -> bool:
     """Return whether the records may go through the buffer."""
     return len(records) <= BATCH_RECORDS_MAX and sum([len(record.payload) for record in records]) <= BATCH_BYTES_MAX
+
+
+def _count_bulk_rows(record: LogRecord) -> int:
+    """Return the number of rows that a record writes, or 0 if it is no bulk write."""
+    try:
+        count = len(replication_pb2.Effects.FromString(record.payload).effects)
+    except DecodeError:  # Applying the record reports that.
+        return 0
+    return count if count >= BULK_ROWS_MIN else 0
 
 
 @dataclass(slots=True)
@@ -98,6 +118,7 @@ class WriteBuffer:
         self._records: list[LogRecord] = []
         """The end of the log, including every record that the store lacks."""
         self._record_bytes = 0
+        self._bulk_rows = 0
         self._users: dict[str, _User] = {}
         self._decoded = self.position.applied
         """Sequence of the last record that has been decoded into `_users`."""
@@ -109,8 +130,12 @@ class WriteBuffer:
 
     @property
     def share_used(self) -> float:
-        """How full the buffer is, as a fraction of its nearer limit. It should be flushed at 1."""
-        return max(len(self._records) / BUFFER_RECORDS_MAX, self._record_bytes / BUFFER_BYTES_MAX)
+        """How full the buffer is, as a fraction of its nearest limit. It should be flushed at 1."""
+        return max(
+            len(self._records) / BUFFER_RECORDS_MAX,
+            self._record_bytes / BUFFER_BYTES_MAX,
+            self._bulk_rows / BUFFER_ROWS_MAX,
+        )
 
     def reader(self) -> BufferedReader:
         """Return the shared reader, opening it on first use. It sees what has been applied so far."""
@@ -164,6 +189,8 @@ class WriteBuffer:
         self._records += records
         for record in records:
             self._record_bytes += len(record.payload)
+            if len(record.payload) >= BULK_BYTES_MIN:
+                self._bulk_rows += _count_bulk_rows(record)
         old, last = self.position, records[-1]
         self.position = StorePosition(
             old.epoch_seen, old.first, last.sequence, last.epoch, old.applied, old.applied_epoch, is_complete=True
@@ -200,7 +227,9 @@ class WriteBuffer:
     def clear(self) -> None:
         """Drop the rows and applied records that `flush` has written, and reload the store's position."""
         self._users.clear()
-        self.is_dirty, self._record_bytes = False, 0
+        self.is_dirty = False
+        self._record_bytes = 0
+        self._bulk_rows = 0
         self.refresh(self.store)
 
     def refresh(self, store: ShardStore) -> None:

@@ -24,7 +24,7 @@ from worker_agent.cluster.storage.interface import Reader
 from worker_agent.common.oauth_http import revoke
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.users.caches import UserCaches, check_erasure
-from worker_agent.tasks.users.rows import erase_step
+from worker_agent.tasks.users.rows import Cursor, erase_step
 
 WORK_S = 2.0
 """A call returns after about this long, and the client calls again."""
@@ -89,7 +89,9 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     async def _erase(self, request: user_pb2.EraseUserRequest, end_s: float) -> user_pb2.EraseUserResponse:
         user = request.user
         loop = asyncio.get_running_loop()
-        step = partial(erase_step, self._core.send, user, request.above, keeps_access=request.keeps_access)
+        step = partial(
+            erase_step, self._core.send, user, request.above, keeps_access=request.keeps_access, cursor=Cursor()
+        )
         while not (generation := await step(self._blobs.clock.wall_ms())):
             if loop.time() >= end_s:
                 return user_pb2.EraseUserResponse()
