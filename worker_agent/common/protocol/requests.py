@@ -413,6 +413,10 @@ class Wakeup:
     """The handler should raise Suspended. The task then runs again when the wait's condition holds."""
 
 
+LISTED_CHILDREN_MAX = 50
+"""How many children a `Wait` normally lists. Each child's end causes another one, so the list must not grow."""
+
+
 class Wait(Request[Wakeup]):
     """Wait for a time, a signal or the advice to suspend. It replaces the previous wait, and may be cancelled."""
 
@@ -421,7 +425,10 @@ class Wait(Request[Wakeup]):
     """The time at which the wait ends, or 0 for no time limit."""
     signals: list[str]
     children: list[str]
-    """The tasks whose results are awaited through `Result`."""
+    """Up to `LISTED_CHILDREN_MAX` of the tasks whose results are awaited through `Result`.
+
+    A handler that is advised to suspend, and has left some out, first waits again with all of them.
+    """
     since_unix_ms: int = 0
     """When the latest wait for a time or a signal began."""
     senders: list[str] = msgspec.field(default_factory=list)

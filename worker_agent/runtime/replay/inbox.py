@@ -310,7 +310,7 @@ class Inbox:
         if self._holds or self._replay.order.is_replaying:
             return False
         # A wait for a child, a backoff or a provider can last for hours, so it does not hold the message up.
-        return not any(each.must_finish and not each.provider_waits for each in self._replay.waits.running())
+        return not any(each.must_finish and not each.provider_waits for each in self._replay.waits.running)
 
     def _stop_for(self, interruption: _Interruption) -> None:
         message_id = interruption.message_id

@@ -1,4 +1,4 @@
-"""Decide what a set of waiting calls asks of the worker, and which of them ends first. Pure.
+"""Describe a waiting call, and decide which of several ends first. No I/O.
 
 The invariant: waits end in the order of their end times and of the times at which their signals were sent. So the
 outcome does not depend on how late the task runs.
@@ -7,17 +7,44 @@ outcome does not depend on how late the task runs.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from coordinator.common.model.errors import InvalidRequest
-from coordinator.fleet.tasks.waits import WAITS_MAX, admits
-from worker_agent.common.protocol.requests import Activity, Signal, Wait, Wakeup
+from coordinator.fleet.tasks.waits import admits
+from worker_agent.common.protocol.requests import Signal, Wakeup
 from worker_agent.runtime.replay.work import Work
 
 WaitOutcome = Signal | str | None
 """What has ended a wait: a signal, the id of a task that has ended, or None if the wait has timed out."""
+
+
+class WaitFuture(asyncio.Future[WaitOutcome]):
+    """A future that reports its end at once, whereas a done callback runs in the next event-loop iteration.
+
+    In between, a step whose wait has been cancelled would still count as waiting.
+    """
+
+    on_end: Callable[[], None] | None = None
+
+    def set_result(self, result: WaitOutcome, /) -> None:
+        super().set_result(result)
+        self._report_end()
+
+    def set_exception(self, exception: type | BaseException, /) -> None:
+        super().set_exception(exception)
+        self._report_end()
+
+    def cancel(self, msg: Any = None) -> bool:
+        is_cancelled = super().cancel(msg)
+        self._report_end()
+        return is_cancelled
+
+    def _report_end(self) -> None:
+        on_end = self.on_end
+        self.on_end = None
+        if on_end:
+            on_end()
 
 
 @dataclass(eq=False, slots=True)
@@ -42,7 +69,9 @@ class Pending:
     is_leaving: bool = False
     """Whether it is a step that may not start, because the attempt must leave this process."""
 
-    future: asyncio.Future[WaitOutcome] = field(default_factory=asyncio.Future)
+    future: WaitFuture = field(default_factory=WaitFuture)
+    number: int = 0
+    """Its place in the order in which the attempt's waits began. Of two that are due at one time, the older ends."""
     signal_id: str = ""
     """The id of the signal that has ended the wait, or ""."""
     ended_ms: int = 0
@@ -71,50 +100,6 @@ class Due(NamedTuple):
     at_ms: int
     pending: Pending
     signal: Signal | None
-
-
-def to_request(waits: Sequence[Pending], *, is_running: bool, is_held: bool, has_timer: bool) -> Wait:
-    """Return one request for all the waits of an attempt.
-
-    Args:
-        waits: The calls that are waiting.
-        is_running: Whether another branch has a step or a read in flight.
-        is_held: Whether the attempt uses something that a replay cannot restore.
-        has_timer: Whether one of its branches is inside `asyncio.timeout`.
-
-    Raises:
-        InvalidRequest: They wait for too many signal names.
-    """
-    signals = sorted({name for each in waits for name in each.signals})
-    if len(signals) > WAITS_MAX:
-        raise InvalidRequest(f"the handler waits for {len(signals)} signal names at once; use at most {WAITS_MAX}")
-    children = sorted({task_id for each in waits for task_id in each.children})
-    timed = [each for each in waits if each.until_ms]
-
-    activity: Activity
-    if is_running or not waits:
-        activity = "running"
-        children = []
-    elif is_held or any(each.is_held for each in waits):
-        activity = "held"
-    elif len(children) > WAITS_MAX:
-        activity = "held"  # A suspended task could not be woken by all of them.
-    elif timed:
-        activity = "committed"
-    elif has_timer:
-        activity = "held"  # It only awaits children, and a suspended task would lose the timer.
-    else:
-        activity = "awaiting"
-
-    return Wait(
-        activity=activity,
-        until_unix_ms=min((each.until_ms for each in timed), default=0),
-        signals=signals,
-        children=children[:WAITS_MAX],
-        since_unix_ms=max((each.started_ms for each in timed), default=0),
-        senders=sorted({rule for each in waits for rule in each.senders}),
-        schemas={name: each.schema for each in waits if each.schema for name in each.signals},
-    )
 
 
 def first_due(waits: Sequence[Pending], wakeup: Wakeup) -> Due | None:

@@ -13,17 +13,27 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import Context
+from functools import cached_property, partial
 from typing import Any
 
-from coordinator.fleet.tasks.waits import SIGNALS_MAX
-from worker_agent.common.protocol.requests import DropSignals, Result, Runtime, Signal, Wait, Wakeup
+from coordinator.fleet.tasks.waits import SIGNALS_MAX, WAITS_MAX
+from worker_agent.common.protocol.requests import (
+    LISTED_CHILDREN_MAX,
+    DropSignals,
+    Result,
+    Runtime,
+    Signal,
+    Wait,
+    Wakeup,
+)
 from worker_agent.errors import Released, Suspended
 from worker_agent.runtime.replay.branches import Branches
 from worker_agent.runtime.replay.commits import Commits
 from worker_agent.runtime.replay.fatal import Fatal, RequiredRequests
 from worker_agent.runtime.replay.journal import Journal
+from worker_agent.runtime.replay.open_waits import OpenWaits
 from worker_agent.runtime.replay.order import settle
-from worker_agent.runtime.replay.pending import Pending, WaitOutcome, first_due, to_request
+from worker_agent.runtime.replay.pending import Pending, WaitOutcome
 from worker_agent.runtime.replay.timeouts import has_deadline, open_timeouts
 from worker_agent.runtime.replay.work import Work
 from worker_agent.runtime.replay.writer import JournalWriter
@@ -49,8 +59,13 @@ class Waits:
         self.consumed_signals: dict[str, None] = {}
         """The ids of the signals that the journal records as consumed, oldest first."""
         self.steps: set[Work] = set()
-        """The steps in flight. Call `note_change` after changing this or `open_reads`."""
+        """The steps in flight."""
+        self.running: set[Work] = set()
+        """The steps in flight that are not waiting."""
+        self.queued_steps: set[Work] = set()
+        """The transactions that wait for another branch to leave the workspace."""
         self.open_reads = 0
+        """The number of reads in flight. Call `note_change` after changing this or `queued_steps`."""
         self.is_draining = False
         """Whether the handler has raised. No further step starts then, and no wait ends."""
         self._runtime = runtime
@@ -61,7 +76,7 @@ class Waits:
         self._writer = writer
         self._commits = commits
         self._pending: dict[Pending, None] = {}
-        """The calls that wait, oldest first."""
+        """The calls that wait, including those whose waits have ended but that have not resumed yet."""
         self._holds = 0
         self._timeouts = open_timeouts.get()
         """The attempt's open `asyncio.timeout` blocks, which the monitor could not find in its own context."""
@@ -70,12 +85,20 @@ class Waits:
         self._monitor: asyncio.Task[None] | None = None
         self._changed: asyncio.Future[None] | None = None
         """The future with which `note_change` wakes the monitor or `drain` when steps, reads or waits change."""
-        self._open_request: Wait | None = None
+        self._version_to_list = -1
+        """The `OpenWaits.children_version` at which the worker has advised to suspend, and so needs all their ids."""
+        self._open_request: tuple[Wait, int] | None = None
+        """The last request to the worker, with the `OpenWaits.children_version` that it was made for."""
         self._open_reply: asyncio.Future[Wakeup] | None = None
         """The future of the worker's reply to `_open_request`.
 
         It is reused while the monitor's request is unchanged.
         """
+
+    @cached_property
+    def _open(self) -> OpenWaits:
+        """The waits without an outcome. Created on first use, because most attempts never wait."""
+        return OpenWaits()
 
     # What the attempt is doing
 
@@ -94,22 +117,28 @@ class Waits:
         """Whether the handler waits, or has a step in flight that may take long."""
         return bool(self._pending) or any(each.role in ("effect", "model") for each in self.steps)
 
-    def running(self) -> set[Work]:
-        """Return the steps in flight that are not waiting."""
-        running = set(self.steps)
-        for pending in self._unended():
-            if pending.work:
-                running.difference_update(pending.work.chain())
-        return running
+    def add_step(self, work: Work) -> None:
+        """Count a step as in flight."""
+        self.steps.add(work)
+        self.running.add(work)
+        self.note_change()
+
+    def remove_step(self, work: Work) -> None:
+        """Count a step as ended."""
+        self.steps.discard(work)
+        self.running.discard(work)
+        self.note_change()
+
+    def abandon_steps(self) -> None:
+        """Give up on the steps in flight, so that `drain` returns."""
+        self.steps.clear()
+        self.running.clear()
+        self.note_change()
 
     def note_change(self) -> None:
         """Wake the monitor task, so that it evaluates the waits again."""
         if self._changed and not self._changed.done():
             self._changed.set_result(None)
-
-    def _unended(self) -> list[Pending]:
-        """Return the waits without an outcome. The others stay listed until their callers have resumed."""
-        return [each for each in self._pending if not each.future.done()]
 
     # Waiting
 
@@ -146,6 +175,7 @@ class Waits:
 
     async def _block(self, pending: Pending, monitor_delay_s: float) -> WaitOutcome:
         self._pending[pending] = None
+        self._on_begin(pending)
         self.note_change()
         timer = None
         if monitor_delay_s:
@@ -157,8 +187,23 @@ class Waits:
         finally:
             if timer:
                 timer.cancel()
+            pending.future.cancel()  # An attempt that is unwinding has not awaited it.
             self._pending.pop(pending, None)
             self.note_change()
+
+    def _on_begin(self, pending: Pending) -> None:
+        self._open.add(pending)
+        pending.future.on_end = partial(self._on_end, pending)
+        for work in pending.work.chain() if pending.work else ():
+            work.open_waits += 1
+            self.running.discard(work)
+
+    def _on_end(self, pending: Pending) -> None:
+        self._open.remove(pending)
+        for work in pending.work.chain() if pending.work else ():
+            work.open_waits -= 1
+            if not work.open_waits and work in self.steps:  # An asyncio task may outlive the step that started it.
+                self.running.add(work)
 
     # The end of the attempt
 
@@ -175,7 +220,7 @@ class Waits:
         if self._monitor and self._monitor is not asyncio.current_task():
             self._monitor.cancel()
         # A queued step might wait for a branch that can start no further step.
-        while self.running() - {outer for each in self.steps if each.is_queued for outer in each.chain()}:
+        while not self.running <= {outer for each in self.queued_steps for outer in each.chain()}:
             if self._changed is None or self._changed.done():  # Otherwise another branch is draining too.
                 self._changed = asyncio.get_running_loop().create_future()
             await asyncio.wait([self._changed])
@@ -214,7 +259,7 @@ class Waits:
         await settle()
         request = self._request()
 
-        if request.activity != "running" and any(each.is_leaving for each in self._unended()):
+        if request.activity != "running" and self._open.leaving_count:
             raise Released("its worker is stopping")
 
         if request.activity == "committed" and (self._has_new_wait or not self._commits.changes.is_empty):
@@ -224,7 +269,7 @@ class Waits:
                 await self._commits.commit_for_wait()
             return
 
-        if any(each.kind == "wait" for each in self._journal.unsent):
+        if self._journal.has_unsent_wait:
             # No commit point has stored this wait's end time, and a crash must not extend it.
             await self._writer.flush()
             return
@@ -233,23 +278,38 @@ class Waits:
         if wakeup is None:
             return
         has_progressed = await self._end_next(wakeup)
-        if wakeup.must_suspend and not has_progressed:
-            await self._commits.prepare_suspension()
-            # A branch may have gone on during that write.
-            if self._request() == request and not changed.done():
-                raise Suspended
+        if has_progressed or not wakeup.must_suspend:
+            return
+        lacks_children = len(request.children) < len(self._open.children)
+        if lacks_children and self._version_to_list != self._open.children_version:
+            # Any of them must be able to wake the task, so ask again with the whole list.
+            self._version_to_list = self._open.children_version
+            return
+        await self._commits.prepare_suspension()
+        # A branch may have gone on during that write.
+        if self._request() == request and not changed.done():
+            raise Suspended
 
     def _request(self) -> Wait:
-        is_running = self.open_reads > 0 or bool(self.running())
-        branches = {self._branches.root, *self._branches.tasks}
-        has_timer = has_deadline(self._timeouts, branches) if self._timeouts else False
-        return to_request(self._unended(), is_running=is_running, is_held=self._holds > 0, has_timer=has_timer)
+        is_running = self.open_reads > 0 or bool(self.running)
+        activity = self._open.activity(is_running=is_running, is_held=self._holds > 0, has_timer=self._has_timer)
+        lists_all = self._version_to_list == self._open.children_version
+        return self._open.to_request(activity, children_max=WAITS_MAX if lists_all else LISTED_CHILDREN_MAX)
+
+    def _has_timer(self) -> bool:
+        """Return whether a branch is inside `asyncio.timeout`."""
+        blocks = self._timeouts
+        if not blocks:
+            return False
+        return has_deadline(blocks, [self._branches.root]) or has_deadline(blocks, self._branches.tasks)
 
     async def _ask_worker(self, request: Wait, changed: asyncio.Future[None]) -> Wakeup | None:
         """Return the worker's reply to a `Wait` request, or None as soon as the future `changed` is done."""
-        if self._open_reply is None or request != self._open_request:
+        # A change among the children that the request leaves out makes it a new wait too.
+        versioned = (request, self._open.children_version if request.children else 0)
+        if self._open_reply is None or versioned != self._open_request:
             _discard(self._open_reply)
-            self._open_request = request
+            self._open_request = versioned
             self._open_reply = asyncio.ensure_future(self._runtime.call(request))
         reply = self._open_reply
         either: list[asyncio.Future[Any]] = [reply, changed]
@@ -267,7 +327,7 @@ class Waits:
             await self._drop_signals(spent)
             return True
 
-        due = first_due(self._unended(), wakeup)
+        due = self._open.first_due(wakeup)
         if due is None:
             return False
         due.pending.ended_ms = wakeup.now_unix_ms
@@ -284,7 +344,7 @@ class Waits:
         """Return whether a signal has been consumed, or answers a question whose wait has ended without it."""
         if signal.id in self.consumed_signals:
             return True
-        return bool(signal.asked_unix_ms) and not any(each.takes(signal) for each in self._unended())
+        return bool(signal.asked_unix_ms) and not self._open.takes(signal)
 
     async def _drop_signals(self, signal_ids: list[str]) -> None:
         await self._writer.flush(is_lazy=True)  # The entries that consume them must reach the worker first.

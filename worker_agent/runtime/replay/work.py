@@ -31,8 +31,8 @@ class Work:
     """Whether the step is irreversible, so that the reads before it cannot be redone. See state/actions.py."""
     is_node: bool = False
     """Whether it is a framework's graph node, which may start again once it has called a model."""
-    is_queued: bool = False
-    """Whether it is a transaction that waits for another branch to leave the workspace."""
+    open_waits: int = 0
+    """How many waits inside it have not ended. It counts as running only without any."""
     has_effects: bool = False
     """Whether a step with the role "effect" has finished inside it."""
     until_s: float = 0

@@ -12,6 +12,8 @@ import json
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol, cast
 
+from msgspec import structs
+
 from coordinator.common.model.errors import TaskCancelled, TaskFailed
 from coordinator.common.runtime.shielding import shield
 from coordinator.fleet.tasks.model_calls import ModelCall
@@ -62,6 +64,8 @@ class Transport:
         self._outputs = self._assignment.outputs
         """The length of the task's output log."""
         self._serving: set[asyncio.Task[Any]] = set()
+        self._awaited_ids: dict[asyncio.Future[Any], str] = {}
+        """By the future of each open `Result` request, the id of its task."""
 
     def call[R](self, request: Request[R]) -> asyncio.Future[R]:
         """Serve a request in an asyncio task of its own, as the channel to a handler process does."""
@@ -74,6 +78,9 @@ class Transport:
         reply = shield(work)
         if isinstance(request, requests.Result | requests.Wait | requests.Linger):  # Only waits can be interrupted.
             reply.add_done_callback(lambda _: work.cancel())
+        if isinstance(request, requests.Result):
+            self._awaited_ids[reply] = request.task_id
+            reply.add_done_callback(self._awaited_ids.pop)
         return reply
 
     def _forget(self, work: asyncio.Task[Any]) -> None:
@@ -134,6 +141,8 @@ class Transport:
 
     async def _wait(self, request: requests.Wait) -> Any:
         cluster = self._cluster
+        if len(request.children) == requests.LISTED_CHILDREN_MAX:  # The clock may jump only if no child has ended.
+            request = structs.replace(request, children=sorted(set(self._awaited_ids.values())))
         if request.children:  # It may have closed a cycle, which an owner looks for only now and then.
             cluster.recheck(self._assignment.task_id)
         if request.activity != "running" or not request.until_unix_ms:

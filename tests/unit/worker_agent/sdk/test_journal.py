@@ -97,3 +97,15 @@ def test_a_failure_report_changes_no_replay() -> None:
     journal = load(log + report)
     assert list(journal.unmatched) == ["/a.1"]
     assert not journal.unsent
+
+
+def test_the_start_of_a_wait_is_unsent_until_it_is_written_or_discarded() -> None:
+    """The entries around it make no difference."""
+    for end in (send, lambda journal: journal.forget_from(1)):
+        journal = Journal()
+        for record in (read("/r.1"), step("/w.1", kind="wait"), read("/r.2")):
+            journal.add(record)
+        assert journal.has_unsent_wait
+        end(journal)
+        journal.add(read("/r.3"))
+        assert not journal.has_unsent_wait

@@ -278,8 +278,7 @@ class Steps:
             # The handler has raised, so no step starts any more. This wait lasts until the attempt ends.
             await self._waits.wait(Pending(parent))
         work = Work(name=name, parent=parent, role=role, may_repeat=role != "effect", is_action=acts, is_node=is_node)
-        self._waits.steps.add(work)
-        self._waits.note_change()
+        self._waits.add_step(work)
         token = current_work.set(work)
         try:
             is_new_name = is_announced and self._writer.announce_step(name)
@@ -294,8 +293,7 @@ class Steps:
             raise
         finally:
             current_work.reset(token)
-            self._waits.steps.discard(work)
-            self._waits.note_change()
+            self._waits.remove_step(work)
 
     async def _ask_to_start(self, work: Work) -> None:
         cluster_now_ms = await self._requests.call(StartStep(self._commits.changes.frees_space))
