@@ -8,16 +8,54 @@ deterministic, so all owners agree on it.
 
 from __future__ import annotations
 
-from collections import deque
+import itertools
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 from coordinator.api.v1.dispatch_pb2 import TaskStatus
 
+PAGE_TASKS = 500
+"""How many statuses `explore` asks for at once. The owners answer all requests of a page concurrently."""
+
+
+def waiters_of(graph: Mapping[str, TaskStatus]) -> dict[str, list[str]]:
+    """Return the reverse edges of a graph: by task id, the ids of the tasks that wait for it."""
+    waiters = defaultdict(list)
+    for status in graph.values():
+        for task_id in status.waits_for:
+            waiters[task_id].append(status.id)
+    return waiters
+
+
+def blocked_by(waiters: Mapping[str, list[str]], task_id: str) -> set[str]:
+    """Return the tasks that wait for a task, directly or indirectly. A wait for any of them closes a cycle."""
+    blocked: set[str] = set()
+    unvisited = [task_id]
+    while unvisited:
+        for waiter in waiters.get(unvisited.pop(), ()):
+            if waiter not in blocked:
+                blocked.add(waiter)
+                unvisited.append(waiter)
+    return blocked
+
+
+def count_edges(graph: Mapping[str, TaskStatus], roots: Iterable[str]) -> dict[str, int]:
+    """Return for each root how many waits `explore` has followed from it. A shared one counts for only one root."""
+    counts = dict.fromkeys(roots, 0)
+    seen = set(counts)
+    for root in counts:
+        unvisited = [root]
+        while unvisited:
+            status = graph.get(unvisited.pop())
+            awaited = set(status.waits_for) if status else set()
+            counts[root] += len(awaited)
+            unvisited += awaited - seen
+            seen |= awaited
+    return counts
+
 
 def find_cycle(graph: Mapping[str, TaskStatus], waiter: str, awaited: str) -> list[TaskStatus]:
-    """Return a shortest cycle in which the task `waiter` waits for `awaited`, starting with `waiter`, or []."""
-    if waiter not in graph or awaited not in graph[waiter].waits_for:
-        return []
+    """Return a shortest cycle through the wait of the task `waiter` for `awaited`, starting with `waiter`, or []."""
     # A breadth-first search from the awaited task. Each path lists the tasks before its key, starting with the waiter.
     paths = {awaited: [waiter]}
     queue = deque([awaited])
@@ -74,7 +112,12 @@ async def explore(
     unread = set(roots)
     while unread:
         seen |= unread
-        found = await read(unread)
-        graph |= found
-        unread = {task_id for each in found.values() for task_id in each.waits_for} - seen
+        successors: set[str] = set()
+        # An id starts with its key hash, so a page of sorted ids concerns few owners.
+        for page in itertools.batched(sorted(unread), PAGE_TASKS, strict=False):
+            found = await read(page)
+            graph |= found
+            for status in found.values():
+                successors.update(status.waits_for)
+        unread = successors - seen
     return graph

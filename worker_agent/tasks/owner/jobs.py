@@ -45,6 +45,8 @@ from worker_agent.tasks.owner.threads.search import search_threads
 
 CONFIRM_S = 0.1
 """The delay before a suspected deadlock is checked again, so that a wait that has just ended can be reported."""
+WAITS_PER_PASS = 100
+"""How many of a task's waits are checked before other work gets the event loop."""
 CONNECT_TIMEOUT_S = 3.0
 """The timeout of the TCP probe of an instance. Windows takes 2 s to report a refused connection."""
 
@@ -182,32 +184,40 @@ class Jobs:
         self._rechecking.update(task_ids)
         try:
             graph = await cycles.explore(self._cluster.statuses, task_ids)
+            waiters = cycles.waiters_of(graph)
             by_victim: dict[str, list[TaskStatus]] = {}
-            for task_id in task_ids:
-                if task_id in graph and graph[task_id].attempt:  # It still awaits results.
-                    by_victim |= self._check_waits(owner, graph[task_id], graph)
-                    await asyncio.sleep(0)
+            for task_id, edge_count in cycles.count_edges(graph, task_ids).items():
+                if task_id not in graph or not graph[task_id].attempt:  # It no longer awaits results.
+                    continue
+                found = await self._check_waits(owner, graph[task_id], graph, cycles.blocked_by(waiters, task_id))
+                by_victim |= found
+                if not found:  # A poll fails only one wait of a task, so the next must follow soon.
+                    self._driver.apply(partial(owner.awaits.on_polled, task_id, count=edge_count))
+                await asyncio.sleep(0)
             if by_victim:
                 await self._break_confirmed(owner, list(by_victim.values()))
         finally:
             self._rechecking.difference_update(task_ids)
 
-    def _check_waits(
-        self, owner: Owner, waiter: TaskStatus, graph: Mapping[str, TaskStatus]
+    async def _check_waits(
+        self, owner: Owner, waiter: TaskStatus, graph: Mapping[str, TaskStatus], blocked_ids: set[str]
     ) -> dict[str, list[TaskStatus]]:
-        """Wake a task for each wait that is over. Return the cycles through its other waits, by their victims' ids."""
+        """Wake a task for each wait that is over. Return the cycles through its other waits, by their victims' ids.
+
+        `blocked_ids` are the tasks that wait for it.
+        """
         by_victim = {}
-        for awaited_id in waiter.waits_for:
+        for count, awaited_id in enumerate(waiter.waits_for, 1):
+            if count % WAITS_PER_PASS == 0:
+                await asyncio.sleep(0)
             awaited = graph.get(awaited_id)
             if awaited is None:  # Its owner has not answered.
                 continue
             if awaited.state == retention.MISSING or awaited.state in model.FINAL_STATES:
                 self._driver.apply(owner.inbox.wake, waiter.id, awaited_id)
-            elif awaited.waits_for:
-                cycle = cycles.find_cycle(graph, waiter.id, awaited_id)
-                if cycle:
-                    cycle = cycles.from_victim(cycle)
-                    by_victim[cycle[0].id] = cycle
+            elif awaited_id in blocked_ids:
+                cycle = cycles.from_victim(cycles.find_cycle(graph, waiter.id, awaited_id))
+                by_victim[cycle[0].id] = cycle
         return by_victim
 
     async def _break_confirmed(self, owner: Owner, found: list[list[TaskStatus]]) -> None:

@@ -304,7 +304,7 @@ class TaskNode:
             if is_on_time and self._lose_if_gone(owner, attempt, now_s):
                 continue
             self._keep(owner, attempt, now_s)
-            if now_s >= attempt.recheck_at_s:
+            if now_s >= attempt.recheck_at_s and now_s >= attempt.recheck_paused_until_s:
                 schedule_recheck(attempt, now_s)
                 if attempt.awaited:
                     awaiting_ids.append(attempt.task.id)

@@ -23,6 +23,11 @@ AWAITED_MAX = 100_000
 RECHECK_S_MIN = 0.1
 RECHECK_S_MAX = 3.0
 """Bounds of the interval at which a running task polls the tasks that it awaits. The interval doubles each time."""
+POLLED_PER_S = 300
+"""How many tasks a running task polls per second, on average. A status costs about 0.1 ms, so that is 3 % of a core.
+
+Without this limit, both the size and the number of the polls would grow with the number of children.
+"""
 
 
 class Awaits:
@@ -39,20 +44,28 @@ class Awaits:
         message = self._watch_message(attempt, task_id)
         if len(attempt.awaited) >= AWAITED_MAX:
             raise QueueFull(f"the task awaits {AWAITED_MAX} results at once; wait for some of them first")
-        numbers = attempt.awaited.setdefault(task_id, [])
-        if number not in numbers:  # The instance repeats its open requests after a `reclaim`.
-            numbers.append(number)
+        if number not in attempt.awaited_by_number:  # The instance repeats its open requests after a `reclaim`.
+            attempt.awaited_by_number[number] = task_id
+            attempt.awaited.setdefault(task_id, []).append(number)
         attempt.awaiting_since_s = attempt.heard_at_s
         attempt.recheck_at_s = min(attempt.recheck_at_s, attempt.heard_at_s + RECHECK_S_MIN)
         self._send(attempt, message)
 
     def withdraw(self, attempt: OwnerAttempt, number: int) -> None:
         """Forget a request that the handler no longer waits for."""
-        for task_id, numbers in list(attempt.awaited.items()):
-            if number in numbers:
-                numbers.remove(number)
-                if not numbers:
-                    del attempt.awaited[task_id]
+        task_id = attempt.awaited_by_number.pop(number, None)
+        if task_id is None:
+            return
+        numbers = attempt.awaited[task_id]
+        numbers.remove(number)
+        if not numbers:
+            del attempt.awaited[task_id]
+
+    def on_polled(self, task_id: str, *, count: int) -> None:
+        """Delay the next periodic poll of a running task, whose last one has read `count` statuses."""
+        attempt = self._table.attempt_of(task_id)
+        if attempt:
+            attempt.recheck_paused_until_s = self._context.clock.monotonic() + count / POLLED_PER_S
 
     def ask_again(self, attempt: OwnerAttempt, task_id: str) -> None:
         """Ask again for the outcome of an awaited task, after a hint that it has ended."""
@@ -66,6 +79,7 @@ class Awaits:
         if attempt.is_current and (reply.tasks or reply.HasField("error")):
             _note_end(attempt, task_id)
             for number in attempt.awaited.pop(task_id, ()):
+                del attempt.awaited_by_number[number]
                 attempt.reply(number, reply)
 
     def has_ended(self, attempt: OwnerAttempt, task_id: str) -> bool:

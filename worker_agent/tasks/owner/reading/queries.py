@@ -85,7 +85,7 @@ class Queries:
         if entry:
             task.pool = entry.pool
             if entry.attempt and entry.attempt.report.HasField("wait"):
-                task.wait.CopyFrom(entry.attempt.report.wait)
+                task.wait.CopyFrom(entry.attempt.describe_wait())
             if entry.attempt and entry.attempt.is_paused:
                 task.state = lifecycle.WAITING
             elif entry.attempt:

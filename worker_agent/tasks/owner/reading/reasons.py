@@ -172,7 +172,7 @@ def _pause(task: Task) -> Obstacle:
 def _running_reason(attempt: OwnerAttempt) -> WaitReason | None:
     # A resident's handler waits for as long as its program runs, which is its progress.
     if attempt.report.wait.until_unix_ms and not attempt.entry.is_resident:
-        return _describe_wait(attempt.report.wait)
+        return _describe_wait(attempt.describe_wait())
     if attempt.awaited:
         return _describe_wait(WakeCondition(children=attempt.awaited))
     if not attempt.instance.wake:

@@ -9,10 +9,12 @@ from __future__ import annotations
 import math
 from collections import Counter, OrderedDict, deque
 from collections.abc import Collection
+from itertools import islice
 
 from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptReply, AttemptWrite, OwnerMessage
 from coordinator.api.v1.journal_pb2 import TaskRow
-from coordinator.api.v1.task_pb2 import Task
+from coordinator.api.v1.task_pb2 import Task, WakeCondition
+from coordinator.fleet.tasks.waits import WAITS_MAX
 from worker_agent.tasks.dispatcher.entries import QueueEntry, Source
 from worker_agent.tasks.dispatcher.instances import AttachedInstance, Claim, Offer
 from worker_agent.tasks.dispatcher.pool import Pool
@@ -112,10 +114,13 @@ class OwnerAttempt(Claim):
         """The size of the replies that wait for a write to become durable."""
         self.awaited: dict[str, list[int]] = {}
         """By awaited task id, the numbers of the unanswered requests for its result."""
+        self.awaited_by_number: dict[int, str] = {}
+        """The reverse of `awaited`: by the number of each such request, the id of its task."""
         self.ended_ids: set[str] = set()
         """The awaited tasks in other tenants that are known to have ended."""
         self.awaiting_since_s = 0.0
         self.recheck_at_s = math.inf
+        self.recheck_paused_until_s = -math.inf
 
         # Yielding to the next task in line. A task that was paused will probably block again during its replay.
         self.has_waited = row.task.pauses > 0
@@ -128,6 +133,14 @@ class OwnerAttempt(Claim):
         Callers see such a task as waiting.
         """
         return self.task.pauses > 0 and not self.report.has_replayed
+
+    def describe_wait(self) -> WakeCondition:
+        """Return the wait that the instance has reported, with the children that its short list leaves out."""
+        wait = WakeCondition()
+        wait.CopyFrom(self.report.wait)
+        if 0 < len(wait.children) < len(self.awaited):
+            wait.children[:] = sorted(islice(self.awaited, WAITS_MAX))
+        return wait
 
     # Messages to the instance. Each is sent once the changes so far are durable.
 

@@ -6,6 +6,7 @@ import pytest
 
 from coordinator.common.model.errors import InvalidArguments
 from tests.support.drivers.owner import DAY_S, Attempt, Fleet
+from worker_agent.tasks.owner.attempts import awaits
 from worker_agent.tasks.owner.machine import Owner
 
 
@@ -139,3 +140,56 @@ def test_a_finished_parent_is_kept_while_its_child_runs(fleet: Fleet, parent: At
     fleet.cancel(child)
     fleet.sweep(DAY_S)
     assert not any(worker.rows.users("", 1) for worker in fleet.workers)
+
+
+def await_children(parent: Attempt, count: int, **fields: str) -> list[str]:
+    children = [parent.child("second", **fields) for _ in range(count)]
+    for child in children:
+        parent.ask(result_of=child)
+    return children
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_polls_of_many_children_are_rare_but_recover_a_lost_notice(
+    fleet: Fleet, parent: Attempt, monkeypatch: pytest.MonkeyPatch, is_nested: bool
+) -> None:
+    """A grandparent's polls read them too, so they count towards its limit."""
+    monkeypatch.setattr(awaits, "POLLED_PER_S", 2, raising=False)
+    if is_nested:
+        fleet.attach("w2", names=("chat",))
+        parent.ask(result_of=parent.child("chat"))
+        parent = fleet.assigned[1]
+    children = await_children(parent, 60)
+    read_ids = []
+    statuses = fleet.statuses
+    monkeypatch.setattr(fleet, "statuses", lambda ids: (read_ids.extend(ids), statuses(ids))[1])
+    fleet.wait(25)
+    assert read_ids.count(children[0]) == (2 if is_nested else 1)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(fleet.worker.owner.inbox, "wake", lambda *_: None)
+        fleet.cancel(children[-1])
+    last_request = max(parent.held.requests)
+    assert last_request not in parent.replies
+    fleet.wait(10)
+    assert parent.replies[last_request].tasks[0].id == children[-1]
+
+
+def test_a_withdrawn_wait_leaves_another_for_the_same_child(fleet: Fleet, parent: Attempt) -> None:
+    """Withdrawing a request twice, or one that has been answered, changes nothing."""
+    (child,) = await_children(parent, 1)
+    parent.ask(result_of=child)
+    attempt = fleet.worker.owner.table.attempt_of(parent.task_id)
+    for number in (2, 2, 1):
+        fleet.worker.owner.awaits.withdraw(attempt, number)
+    fleet.cancel(child)
+    assert sorted(parent.replies) == [1, 3]
+    assert (attempt.awaited, attempt.awaited_by_number) == ({}, {})
+
+
+def test_a_running_parent_shows_the_children_that_its_report_leaves_out(fleet: Fleet, parent: Attempt) -> None:
+    """Its owner knows them from the open requests."""
+    children = await_children(parent, 3)
+    parent.report(wait={"children": children[:1], "until_unix_ms": fleet.clock.wall_ms() + 1000})
+    assert fleet.task(parent.task_id).wait.children == sorted(children)
+    assert fleet.reason(parent.task_id).endswith("and 2 more")

@@ -58,3 +58,23 @@ def test_a_wait_for_a_task_in_its_own_line_fails(
     fleet.assigned[0].ask(result_of=child)
     fleet.wait(1)
     assert ([*fleet.assigned[0].replies.values()][-1].error.code, fleet.states(child)) == ("WaitCycle", "cancelled")
+
+
+def test_only_a_task_that_waits_for_the_waiter_can_close_a_cycle() -> None:
+    """So no cycle is searched for behind a parent's other children."""
+    tasks = [running("a", "b", "c"), running("b", "d"), in_line("c", "e"), running("e", "a"), running("f", "e")]
+    waiters = cycles.waiters_of({task.id: task for task in tasks})
+    assert cycles.blocked_by(waiters, "a") == {"a", "c", "e", "f"}
+
+
+async def test_statuses_are_read_in_pages() -> None:
+    """The owners would otherwise answer for thousands of children in one iteration of their loops."""
+    children = [f"child {number}" for number in range(2 * cycles.PAGE_TASKS)]
+    sizes = []
+
+    async def read(task_ids):
+        sizes.append(len(task_ids))
+        return {each: running(each, *children) if each == "parent" else running(each) for each in task_ids}
+
+    assert (await cycles.explore(read, ["parent"])).keys() == {"parent", *children}
+    assert sizes == [1, cycles.PAGE_TASKS, cycles.PAGE_TASKS]
