@@ -10,12 +10,24 @@ import asyncio
 import heapq
 import itertools
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 
 BUDGET_S = 0.01
 WAKES_MAX = 64
 """Tasks resumed per iteration. Their next I/O completes later, and its cost is not part of the budget."""
 SLICE_ITEMS = 256
+
+
+def call_in_slices[T](function: Callable[[T], object], items: Sequence[T], start: int = 0) -> None:
+    """Call a function for the first `SLICE_ITEMS` items now, and for as many in each following iteration.
+
+    Use it to end many futures, whose tasks would otherwise all resume in one iteration.
+    """
+    end = start + SLICE_ITEMS
+    for item in items[start:end]:
+        function(item)
+    if end < len(items):
+        asyncio.get_running_loop().call_soon(call_in_slices, function, items, end)
 
 
 class LoopBudget:

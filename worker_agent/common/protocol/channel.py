@@ -15,14 +15,18 @@ import asyncio
 import contextlib
 import itertools
 import json
-from collections.abc import Callable, Coroutine
+import sys
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable
 from functools import cache, partial
+from operator import methodcaller
 from typing import Any, get_args
 
 import msgspec
 
 from coordinator.common.model import errors
 from coordinator.common.runtime.background import start_eagerly
+from coordinator.common.runtime.loop_budget import call_in_slices
 from coordinator.fleet.tasks.model import ERROR_CHARS_MAX
 from worker_agent.common.link.frames import FrameProtocol
 from worker_agent.common.protocol.requests import Request, Response
@@ -36,6 +40,7 @@ is a `CodeSnapshot.content`, and tells it to import the app.
 FRAME_BYTES_MAX = 64 << 20
 
 CALL, NOTE, RETURN, RAISE, INTERRUPT = range(5)
+_Message = tuple[int, int, int, bool, bytes]
 
 _ERRORS = {
     name: kind
@@ -54,7 +59,7 @@ def _as_builtin(value: object) -> object:
 
 
 _encode = msgspec.msgpack.Encoder(enc_hook=_as_builtin).encode
-_decode_frame = msgspec.msgpack.Decoder(list[tuple[int, int, int, bool, bytes]]).decode
+_decode_frame = msgspec.msgpack.Decoder(list[_Message]).decode
 
 
 @cache
@@ -82,6 +87,7 @@ class RuntimeChannel(FrameProtocol):
         serve_at_once: Tried first. It returns a future for the result, or None to leave the call to `serve`.
             With it, the tasks of `serve` start eagerly, so that it cannot overtake them.
         is_strict: Whether to refuse requests with lone surrogates or huge integers, which only JSON can carry.
+        burst_max: The most messages that are handled in one event-loop iteration. The others follow, in order.
     """
 
     def __init__(
@@ -91,6 +97,7 @@ class RuntimeChannel(FrameProtocol):
         serve_at_once: Callable[[int, Any], asyncio.Future[Any] | None] | None = None,
         *,
         is_strict: bool = False,
+        burst_max: int = sys.maxsize,
     ) -> None:
         super().__init__(FRAME_BYTES_MAX)
         self._closed: asyncio.Future[None] = self.loop.create_future()
@@ -100,6 +107,11 @@ class RuntimeChannel(FrameProtocol):
         # An eager start bypasses the task factory, which an app in a handler process may have set.
         self._start = start_eagerly if serve_at_once else self.loop.create_task
         self._is_strict = is_strict
+        self._burst_max = burst_max
+        self._burst_left = burst_max
+        """It is renewed only once it is used up, because a callback after every frame would cost an iteration."""
+        self._backlog: deque[_Message] = deque()
+        """The messages that wait for `_work_off`, which is scheduled exactly while there are any."""
         self._done = resolved(None)
         self._numbers = itertools.count()
         self._replies: dict[int, tuple[type, asyncio.Future[Any]]] = {}
@@ -147,15 +159,42 @@ class RuntimeChannel(FrameProtocol):
         if not self._closed.done():
             self._closed.set_result(None)
             self.on_closed()
-        for work in self._serving.values():
-            work.cancel()
+        call_in_slices(methodcaller("cancel"), list(self._serving.values()))
         for _, reply in self._replies.values():
             if not reply.done():
                 reply.set_exception(ChannelClosed())
                 reply.exception()  # The caller may have stopped waiting; do not log it as unhandled.
 
     def on_frame(self, frame: bytes | bytearray) -> None:
-        for kind, number, key, is_json, body in _decode_frame(frame):
+        messages = _decode_frame(frame)
+        if not self._backlog and len(messages) <= self._burst_left:
+            self._burst_left -= len(messages)
+            self._handle(messages)
+            return
+        if not self._backlog:
+            self.loop.call_soon(self._work_off)
+        self._backlog += messages
+        if len(self._backlog) > self._burst_max and self.transport and not self.transport.is_closing():
+            self.transport.pause_reading()
+
+    def _work_off(self) -> None:
+        """Handle the next messages of the backlog."""
+        if self.is_closed:
+            self._backlog.clear()
+            return
+        messages = [self._backlog.popleft() for _ in range(min(self._burst_max, len(self._backlog)))]
+        self._burst_left = self._burst_max - len(messages)
+        if self._backlog:
+            self.loop.call_soon(self._work_off)
+        elif self.transport and not self.transport.is_closing():
+            self.transport.resume_reading()
+        try:
+            self._handle(messages)
+        except (ValueError, msgspec.DecodeError) as error:
+            self.abort(error)
+
+    def _handle(self, messages: Iterable[_Message]) -> None:
+        for kind, number, key, is_json, body in messages:
             if kind in (CALL, NOTE):
                 self._on_call(number, key, body, is_json=is_json, wants_reply=kind == CALL)
             elif kind == INTERRUPT:

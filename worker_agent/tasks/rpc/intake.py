@@ -24,6 +24,7 @@ from coordinator.common.model.errors import (
 from coordinator.common.model.keys import SYSTEM_PREFIX, check_key, key_hash
 from coordinator.common.rpc.errors import error_of_detail
 from coordinator.common.runtime.grpc.errors import encode_error
+from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import Identity, Role
 from coordinator.fleet.quotas.client import AsyncQuotasClient
@@ -93,6 +94,8 @@ class Intake:
         self._waiting_turns: dict[str, asyncio.Event] = {}
         """By task id, an event for each turn in admission control. It is set once the turn is stored or given up."""
         self.arguments = ArgumentChecker(router.blobs)
+        self._children_budget = LoopBudget()
+        """One tick can start hundreds of checks, each of which goes on to store a child in the same iteration."""
 
     async def submit(
         self,
@@ -316,6 +319,7 @@ class Intake:
 
     async def check_arguments(self, submission: TaskSubmission) -> None:
         catalog = await self._router.catalog.get(lambda catalog: model.defines_all(catalog, [submission]))
+        await self._children_budget.wait()
         (refusal,) = await self.arguments.screen([submission], catalog, may_defer=False)
         if refusal:
             raise error_of_detail(refusal.error)

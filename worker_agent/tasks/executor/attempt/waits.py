@@ -104,7 +104,9 @@ class AttemptWaits:
         self._awaited_children += 1
         self.update_slot()
         try:
-            return await self._quotas.wait_unallocated(self._link.outcome(task_id))
+            # The end of the attempt may not have cancelled this wait yet, and nothing would release its allocation.
+            outcome = self._link.outcome(task_id)
+            return await self._quotas.wait_unallocated(outcome, continues=lambda _: not self._state.has_ended)
         finally:
             self._awaited_children -= 1
             self.update_slot()

@@ -31,6 +31,7 @@ from coordinator.api.v1.thread_pb2 import ThreadListRange, ThreadRange, ThreadSe
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import CoordinatorError, Refused, TaskCancelled, WaitCycle, WouldMissDeadline
 from coordinator.common.rpc.errors import error_of_detail
+from coordinator.common.runtime.loop_budget import call_in_slices
 from worker_agent.common.protocol.requests import (
     Append,
     Changes,
@@ -169,10 +170,12 @@ class OwnerLink:
         self._on_revoked(reason)
         pending: list[asyncio.Future[Any]] = [*self._replies.values(), *self._confirmations]
         pending += [awaited.future for awaited in self._awaited_writes]
-        for future in pending:
-            if not future.done():
-                future.set_exception(TaskCancelled(reason))
-                future.exception()  # Mark it as retrieved, because its caller may have been cancelled too.
+        call_in_slices(self._fail_revoked, pending)
+
+    def _fail_revoked(self, future: asyncio.Future[Any]) -> None:
+        if not future.done():
+            future.set_exception(TaskCancelled(self._revocation))
+            future.exception()  # Mark it as retrieved, because its caller may have been cancelled too.
 
     def _new_future(self) -> asyncio.Future[Any]:
         """Return a future for an answer of the owner. Raises TaskCancelled if none can come."""

@@ -9,7 +9,8 @@ import pytest
 from msgspec.msgpack import decode, encode
 
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest
-from worker_agent.common.protocol.channel import CALL, RAISE, RETURN, ChannelClosed, RuntimeChannel, resolved
+from coordinator.common.runtime.loop_budget import SLICE_ITEMS
+from worker_agent.common.protocol.channel import CALL, NOTE, RAISE, RETURN, ChannelClosed, RuntimeChannel, resolved
 from worker_agent.common.protocol.commands import Command
 from worker_agent.common.protocol.requests import Now, ReadState, Request, Response, RuntimeRequest
 
@@ -111,3 +112,43 @@ async def test_an_argument_that_is_not_data_is_refused(peer: Peer) -> None:
     key: Any = object()
     with pytest.raises(InvalidRequest, match="object has no JSON form"):
         await peer.channel.call(ReadState(key), 7)
+
+
+@pytest.mark.parametrize("per_frame", [1, 100])
+async def test_a_burst_is_served_in_order_over_several_iterations(per_frame: int) -> None:
+    """The calls that arrive just before the other end closes are served too."""
+    served = []
+
+    def serve_at_once(key, request):
+        served.append(int(request.key))
+        return resolved(None)
+
+    ours, theirs = socket.socketpair()
+    channel = RuntimeChannel(RuntimeRequest, None, serve_at_once, burst_max=8)
+    await channel.loop.create_connection(lambda: channel, sock=ours)
+    with theirs:
+        for start in range(0, 100, per_frame):
+            numbers = range(start, start + per_frame)
+            frame = encode([(NOTE, each, 0, False, encode(ReadState(str(each)))) for each in numbers])
+            theirs.sendall(len(frame).to_bytes(4) + frame)
+    while not channel.is_closed:
+        count_before = len(served)
+        await asyncio.sleep(0)
+        assert len(served) - count_before <= 8
+    assert served == list(range(100))
+
+
+async def test_the_end_of_a_connection_cancels_many_calls_over_several_iterations() -> None:
+    """A handler that dies may have awaited thousands of children."""
+    waits = []
+
+    def serve_at_once(key, request):
+        waits.append(asyncio.Future())
+        return waits[-1]
+
+    channel = RuntimeChannel(RuntimeRequest, None, serve_at_once)
+    channel.on_frame(encode([(CALL, each, 0, False, encode(Now())) for each in range(2 * SLICE_ITEMS)]))
+    channel.abort()
+    assert sum(each.cancelled() for each in waits) == SLICE_ITEMS
+    await asyncio.sleep(0)
+    assert all(each.cancelled() for each in waits)
