@@ -20,10 +20,12 @@ from worker_agent.tasks.owner.outbox import Outbox
 from worker_agent.tasks.owner.queueing.placement import Placement
 from worker_agent.tasks.owner.store import relatives
 from worker_agent.tasks.owner.store.relatives import Relation
-from worker_agent.tasks.owner.store.rows import PAGE_ROWS
 from worker_agent.tasks.owner.store.table import TaskTable
 from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.store.timers import Timers
+
+PAGE_RELATIVES = 50
+"""Ending a task costs up to a millisecond, with its write. A whole `PAGE_ROWS` would hold the event loop too long."""
 
 
 class _Started(NamedTuple):
@@ -72,13 +74,13 @@ class Propagation:
         Return the number of rows touched.
         """
         task = row.task
-        page = relatives.read_page(tenant, row, after_id=row.told_until)
+        page = relatives.read_page(tenant, row, after_id=row.told_until, limit=PAGE_RELATIVES)
         for relative in page:
             if relative.relation is Relation.CHILD and row.cancels_children:
                 self._outbox.post(tenant, OutboxMessage(cancel=relative.id, sender_id=task.id))
             elif relative.relation is Relation.TAKEN and task.state in model.FINAL_STATES:
                 self._end_message(tenant, relative.id, taker=task)
-        if len(page) == PAGE_ROWS:
+        if len(page) == PAGE_RELATIVES:
             row.told_until = page[-1].id
             self._timers.set_for_task(tenant, row, self._clock.wall_ms())
         else:

@@ -9,7 +9,7 @@ import enum
 from typing import NamedTuple
 
 from coordinator.api.v1.journal_pb2 import TaskRow
-from worker_agent.tasks.owner.store.rows import RELATIVES, log_prefix
+from worker_agent.tasks.owner.store.rows import PAGE_ROWS, RELATIVES, log_prefix
 from worker_agent.tasks.owner.store.tenant import Tenant
 
 
@@ -43,10 +43,10 @@ def remove(tenant: Tenant, row: TaskRow, relative_id: str) -> None:
     tenant.put(log_prefix(row) + RELATIVES + relative_id, None)
 
 
-def read_page(tenant: Tenant, row: TaskRow, after_id: str = "") -> list[Relative]:
-    """Return up to `PAGE_ROWS` of a task's children and taken messages after `after_id`, ordered by id."""
+def read_page(tenant: Tenant, row: TaskRow, after_id: str = "", limit: int = PAGE_ROWS) -> list[Relative]:
+    """Return up to `limit` of a task's children and taken messages after `after_id`, ordered by id."""
     if not row.has_relatives:
         return []
     prefix = log_prefix(row) + RELATIVES
-    page = tenant.scan(prefix, prefix + after_id)
+    page = tenant.scan(prefix, prefix + after_id, limit)
     return [Relative(stored.key.removeprefix(prefix), Relation(stored.value)) for stored in page]

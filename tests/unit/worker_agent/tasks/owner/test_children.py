@@ -8,6 +8,7 @@ from coordinator.common.model.errors import InvalidArguments
 from tests.support.drivers.owner import DAY_S, Attempt, Fleet
 from worker_agent.tasks.owner.attempts import awaits
 from worker_agent.tasks.owner.machine import Owner
+from worker_agent.tasks.owner.operations.propagation import PAGE_RELATIVES
 
 
 @pytest.fixture
@@ -193,3 +194,14 @@ def test_a_running_parent_shows_the_children_that_its_report_leaves_out(fleet: F
     parent.report(wait={"children": children[:1], "until_unix_ms": fleet.clock.wall_ms() + 1000})
     assert fleet.task(parent.task_id).wait.children == sorted(children)
     assert fleet.reason(parent.task_id).endswith("and 2 more")
+
+
+def test_a_cancellation_reaches_many_children_a_page_at_a_time(fleet: Fleet, parent: Attempt) -> None:
+    """The first page shares the parent's write, and a timer continues with the others."""
+    children = [parent.child("second") for _ in range(PAGE_RELATIVES + 1)]
+    owner = fleet.worker.owner
+    owner.cancel(*owner.find(parent.task_id))
+    owner.wakeups.fire(until_s=0)
+    assert fleet.states(*children).count("cancelled") == PAGE_RELATIVES
+    fleet.settle()
+    assert fleet.states(*children).count("cancelled") == PAGE_RELATIVES + 1
