@@ -84,7 +84,7 @@ class InternalClient(BlockingNamespace[AsyncInternalClient]):
 
     _ASYNC = AsyncInternalClient
 
-    export_shard = blocking_iterator(AsyncInternalClient.export_shard)
+    export_shard = blocking_iterator(AsyncInternalClient.export_shard, reads_ahead=False)
     import_users = blocking(AsyncInternalClient.import_users)
     send_state = blocking(AsyncInternalClient.send_state)
     register_app = blocking(AsyncInternalClient.register_app)

@@ -514,7 +514,7 @@ class StateClient(BlockingNamespace[AsyncStateClient]):
     trim = blocking(AsyncStateClient.trim)
     tail = blocking(AsyncStateClient.tail)
     page = blocking(AsyncStateClient.page)
-    pages = blocking_iterator(AsyncStateClient.pages)
+    pages = blocking_iterator(AsyncStateClient.pages, reads_ahead=False)
     positions = blocking(AsyncStateClient.positions)
     length = blocking(AsyncStateClient.length)
     execute = blocking(AsyncStateClient.execute)

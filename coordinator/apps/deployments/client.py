@@ -84,7 +84,7 @@ class DeploymentsClient(BlockingNamespace[AsyncDeploymentsClient]):
 
     list = blocking(AsyncDeploymentsClient.list)
     get = blocking(AsyncDeploymentsClient.get)
-    reload = blocking_iterator(AsyncDeploymentsClient.reload)
+    reload = blocking_iterator(AsyncDeploymentsClient.reload, reads_ahead=False)
 
 
 async def get_deployment(masters: Masters, app: str, timeout_s: float | None = None) -> release_pb2.Deployment:

@@ -419,7 +419,7 @@ class ShardsClient(BlockingNamespace[AsyncShardsClient]):
     _ASYNC = AsyncShardsClient
 
     list = blocking(AsyncShardsClient.list)
-    watch = blocking_iterator(AsyncShardsClient.watch)
+    watch = blocking_iterator(AsyncShardsClient.watch, reads_ahead=False)
     locate = blocking(AsyncShardsClient.locate)
     finish_restore = blocking(AsyncShardsClient.finish_restore)
     move = blocking(AsyncShardsClient.move)
@@ -621,4 +621,4 @@ class AdminClient(BlockingNamespace[AsyncAdminClient]):
     status = blocking(AsyncAdminClient.status)
     change_settings = blocking(AsyncAdminClient.change_settings)
     events = blocking_iterator(AsyncAdminClient.events)
-    backup = blocking_iterator(AsyncAdminClient.backup)
+    backup = blocking_iterator(AsyncAdminClient.backup, reads_ahead=False)

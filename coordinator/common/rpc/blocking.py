@@ -15,6 +15,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from functools import wraps
 from typing import Any, Concatenate
 
+from coordinator.common.rpc.batch_reader import BATCH_ITEMS_MAX
 from coordinator.common.rpc.loop_thread import LoopThread
 
 
@@ -39,12 +40,19 @@ def blocking[Wrapped, **P, Result](
 
 
 def blocking_iterator[Wrapped, **P, Result](
-    method: Callable[Concatenate[Wrapped, P], AsyncGenerator[Result]],
+    method: Callable[Concatenate[Wrapped, P], AsyncGenerator[Result]], *, reads_ahead: bool = True
 ) -> Callable[Concatenate[Blocking[Wrapped], P], Generator[Result]]:
-    """Convert an async generator method to a generator method."""
+    """Convert an async generator method to a generator method.
+
+    Args:
+        method: The async generator.
+        reads_ahead: Take all items that are ready at once, which also starts the next read. Turn this off if each item
+            is a whole response: it saves nothing then, and the next item would be held in memory and grow stale.
+    """
+    batch_items_max = BATCH_ITEMS_MAX if reads_ahead else 1
 
     @wraps(method)
     def call(self: Blocking[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> Generator[Result]:
-        return self._loop.iterate(method(self._wrapped, *args, **kwargs))
+        return self._loop.iterate(method(self._wrapped, *args, **kwargs), batch_items_max)
 
     return call

@@ -6,12 +6,15 @@ Neither the thread nor gRPC survives a fork. Calls in a forked child are rejecte
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import CancelledError, Future
-from contextlib import closing
+from contextlib import closing, suppress
+from queue import Empty, SimpleQueue
 from typing import Any
 
+from coordinator.common.rpc.batch_reader import BATCH_ITEMS_MAX, BatchReader
 from coordinator.common.rpc.errors import client_closed
 from coordinator.common.rpc.forks import check_not_forked, is_forked
 from coordinator.common.runtime.background import BackgroundTasks
@@ -105,34 +108,40 @@ class LoopThread:
                 loop.call_soon_threadsafe(loop.call_soon, drop)
             raise
 
-    def iterate[Result](self, items: AsyncGenerator[Result]) -> Generator[Result]:
-        """Run an async generator on the loop and yield its items."""
-        # After Ctrl-C, the pending step must finish cancelling before the generator can be closed.
-        lock = asyncio.Lock()
-
-        async def next_item() -> list[Result]:
-            async with lock:
-                try:
-                    return [await anext(items)]
-                except StopAsyncIteration:
-                    return []
-
-        async def close() -> None:
-            async with lock:
-                await items.aclose()
-
+    def iterate[Result](
+        self, items: AsyncGenerator[Result], batch_items_max: int = BATCH_ITEMS_MAX
+    ) -> Generator[Result]:
+        """Run an async generator on the loop and yield its items. Raise IndefiniteError if the loop is closed first."""
+        check_not_forked()
+        loop = self._running_loop()
+        batches: SimpleQueue[list[Result]] = SimpleQueue()
+        reader = BatchReader(items, batches.put, batch_items_max)
+        reading: Future[None] | None = None
         try:
-            while answer := self.run(next_item()):
-                yield answer[0]
+            reading = asyncio.run_coroutine_threadsafe(reader.run(self._calls), loop)
+            reading.add_done_callback(lambda _: batches.put([]))  # Only the last batch is empty.
+            while batch := _next_batch(batches, loop):
+                yield from batch
+                check_not_forked()
+                with suppress(RuntimeError):  # The loop is closed, which the next batch reports.
+                    loop.call_soon_threadsafe(reader.request)
+            if reading.cancelled():
+                raise client_closed()
+            reading.result()  # Raise the generator's error, if any.
         finally:
-            loop = self._loop
-            if loop is None or is_forked():
-                pass  # Closing the client already closed the stream.
-            elif threading.current_thread() is self._thread:
-                # The garbage collector may finalize this on the loop's thread, which must not wait for itself.
-                asyncio.run_coroutine_threadsafe(close(), loop)
-            else:
-                self.run(close())
+            if reading is None or not reading.done():
+                self._stop_reading(reader, loop)
+
+    def _stop_reading(self, reader: BatchReader[Any], loop: asyncio.AbstractEventLoop) -> None:
+        if loop is not self._loop:
+            return  # Closing the client already closed the stream.
+        if is_forked() or sys.is_finalizing():
+            return  # The loop's thread no longer runs.
+        if threading.current_thread() is self._thread:
+            # The garbage collector may finalize an iterator on the loop's thread, which must not wait for itself.
+            asyncio.run_coroutine_threadsafe(reader.close(), loop)
+        else:
+            self.run(reader.close())
 
     def _running_loop(self) -> asyncio.AbstractEventLoop:
         with self._starting:
@@ -142,6 +151,15 @@ class LoopThread:
                 thread.start()
                 self._loop, self._thread = loop, thread  # Assign last, in case Ctrl-C interrupts the setup.
             return self._loop
+
+
+def _next_batch[Item](batches: SimpleQueue[list[Item]], loop: asyncio.AbstractEventLoop) -> list[Item]:
+    while True:
+        try:
+            return batches.get(timeout=POLL_S)
+        except Empty:
+            if loop.is_closed() and batches.empty():  # The reader was submitted after the loop's last iteration.
+                raise client_closed() from None
 
 
 def _run_and_close(loop: asyncio.AbstractEventLoop) -> None:

@@ -131,7 +131,7 @@ class BlobsClient(BlockingNamespace[AsyncBlobsClient]):
     _ASYNC = AsyncBlobsClient
 
     put = blocking(AsyncBlobsClient.put)
-    stream = blocking_iterator(AsyncBlobsClient.stream)
+    stream = blocking_iterator(AsyncBlobsClient.stream, reads_ahead=False)
     get = blocking(AsyncBlobsClient.get)
     delete = blocking(AsyncBlobsClient.delete)
     list = blocking(AsyncBlobsClient.list)

@@ -250,4 +250,4 @@ class CronClient(BlockingNamespace[AsyncCronClient]):
     trigger = blocking(AsyncCronClient.trigger)
     cancel = blocking(AsyncCronClient.cancel)
     history = blocking(AsyncCronClient.history)
-    logs = blocking_iterator(AsyncCronClient.logs)
+    logs = blocking_iterator(AsyncCronClient.logs, reads_ahead=False)
