@@ -167,22 +167,41 @@ def put_key(
     session.show(response, lambda: f"stored {len(content)} bytes as version {written.version}")
 
 
-@state.command("delete")
+@state.command("delete", short_help="Delete a key of USER, or all keys with a prefix.")
 @click.argument("user")
-@click.argument("key")
+@click.argument("key", required=False)
+@click.option("--prefix", help="Instead of KEY: delete every key that begins with this text, which must not be empty.")
 @expected_version
 @pass_session
-def delete_key(session: Session, user: str, key: str, expected_version: int | None) -> None:
-    """Delete a value or a whole log of USER. A missing key is not an error.
+def delete_key(session: Session, user: str, key: str | None, prefix: str | None, expected_version: int | None) -> None:
+    """Delete a value or a whole log of USER, or all whose keys have a prefix. A missing key is not an error.
+
+    `clusterctl state scan USER --prefix TEXT` lists what --prefix would delete. That deletion is not atomic: if it is
+    interrupted, repeat it.
 
     \b
     Examples:
       clusterctl state delete ann draft
       clusterctl state delete ann draft --expected-version 7
+      clusterctl state delete ann --prefix notes/
     """
+    if prefix is not None and key is None:
+        if expected_version is not None:
+            raise click.UsageError("--expected-version is for one KEY; omit it with --prefix")
+        _delete_prefix(session, user, prefix)
+        return
+    if prefix is not None or key is None:
+        raise click.UsageError("specify exactly one of KEY or --prefix")
     written = session.client(ClusterClient).state.delete(user, key, expected_version=expected_version)
     response: dict[str, Plain] = {"key": key, "version": written.version}
     session.show(response, lambda: f"deleted key {key!r} of {user} (version {written.version})")
+
+
+def _delete_prefix(session: Session, user: str, prefix: str) -> None:
+    deleted = session.client(ClusterClient).state.delete_prefix(user, prefix)
+    response: dict[str, Plain] = {"prefix": prefix, "deleted": deleted}
+    keys = "key" if deleted == 1 else "keys"
+    session.show(response, lambda: f"deleted {deleted:,} {keys} of {user} with prefix {prefix!r}")
 
 
 @state.command("log", short_help="Show entries of a log of USER.")

@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 
 from coordinator.api.v1 import state_pb2
 from coordinator.client.large_values import load_values, store_values
-from coordinator.common.model.errors import CoordinatorError, InvalidRequest
+from coordinator.common.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown
 from coordinator.common.model.logs import LogPage, check_count, holds_value
 from coordinator.common.rpc.blocking import blocking, blocking_iterator
 from coordinator.common.rpc.connection import BlockingNamespace, Connection, Namespace
@@ -40,6 +40,7 @@ from coordinator.common.rpc.state.types import (
     describe_message,
     description_of,
     entries_of,
+    keys_message,
     operation_of,
     page_of,
     read_message,
@@ -48,6 +49,9 @@ from coordinator.common.rpc.state.types import (
     written_of,
 )
 from coordinator.common.rpc.workers import WorkerLink
+
+DELETE_BATCH_KEYS = 250
+"""Keys that `delete_prefix` deletes in one write, which a worker applies without serving anybody else."""
 
 
 class AsyncStateClient(Namespace):
@@ -251,6 +255,42 @@ class AsyncStateClient(Namespace):
         """
         mutation = Delete(key, expected_version)
         return await self.write(user, [mutation], request_id=request_id, timeout_s=timeout_s)
+
+    async def delete_prefix(self, user: str, prefix: str, *, timeout_s: float | None = None) -> int:
+        """Delete every value and log whose key begins with `prefix`, and return their number.
+
+        Keys are deleted in byte order, in several writes, so this is not atomic. A key created meanwhile may remain.
+
+        Args:
+            user: The user's id.
+            prefix: Plain text, not a pattern. It must not be empty.
+            timeout_s: The time limit of each request in seconds, including retries. Default: the client's.
+
+        Raises:
+            InvalidRequest: The prefix is empty.
+            IndefiniteError: Some of the keys may have been deleted. Call it again to delete the rest.
+        """
+        if not prefix:
+            raise InvalidRequest(
+                f"the prefix is empty, and would match every key of user {user!r}; "
+                "give a prefix, or delete all of the user's data with `clusterctl users erase`"
+            )
+        request = keys_message(user, prefix, DELETE_BATCH_KEYS)
+        deleted = 0
+        try:
+            while True:
+                page: state_pb2.ScanResponse = await self._calls.call(request, self._timeout_s(timeout_s))
+                if page.items:
+                    await self.write(user, [Delete(item.key) for item in page.items], timeout_s=timeout_s)
+                    deleted += len(page.items)
+                if not page.next_key:
+                    return deleted
+                request = keys_message(user, prefix, DELETE_BATCH_KEYS, from_key=page.next_key)
+        except CoordinatorError as error:
+            if not deleted:
+                raise
+            # A definite error would claim that nothing has changed.
+            raise OutcomeUnknown(f"stopped after deleting {deleted:,} keys with prefix {prefix!r}: {error}") from error
 
     async def write(
         self, user: str, mutations: Sequence[Mutation], *, request_id: str = "", timeout_s: float | None = None
@@ -509,6 +549,7 @@ class StateClient(BlockingNamespace[AsyncStateClient]):
     describe_user = blocking(AsyncStateClient.describe_user)
     put = blocking(AsyncStateClient.put)
     delete = blocking(AsyncStateClient.delete)
+    delete_prefix = blocking(AsyncStateClient.delete_prefix)
     write = blocking(AsyncStateClient.write)
     append = blocking(AsyncStateClient.append)
     trim = blocking(AsyncStateClient.trim)

@@ -239,6 +239,12 @@ def scan_message(scan: Scan) -> state_pb2.ScanRequest:
     )
 
 
+@validated
+def keys_message(user: str, prefix: str, limit: int, *, from_key: str = "") -> state_pb2.ScanRequest:
+    """Encode a scan that leaves out the values."""
+    return state_pb2.ScanRequest(user=user, from_key=from_key, prefix=prefix, limit=limit, keys_only=True)
+
+
 def written_of(response: state_pb2.WriteResponse) -> Written:
     """Decode a write response."""
     return Written(response.version, response.is_repeated)

@@ -61,6 +61,7 @@ ARGUMENTS = {
     "restore shards": "../state.backup",
     "schedules create": "daily brief --user ann --every 30m",
     "shards recover": "1 --from w1 --dry-run",
+    "state delete": "ann key",
     "state put": "ann key value",
     "state trim": "ann key --keep 1",
     **{f"tasks {verb}": TASK_ID for verb in ("cancel", "keep-replies", "logs", "result", "show", "steps")},

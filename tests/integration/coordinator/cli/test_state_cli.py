@@ -13,7 +13,7 @@ import pytest
 from coordinator.cli import main as cli_main
 from coordinator.cli.state import entries_table, value_text
 from coordinator.common.console.table import WIDTH
-from coordinator.common.rpc.state.types import Entry
+from coordinator.common.rpc.state.types import Entry, Put
 from tests.support.fakes.cluster import cluster, one_shard
 
 CONFIG = """\
@@ -92,6 +92,29 @@ async def test_put_get_scan_describe_and_delete(
         assert b"keys   3 of 10000\nsize   22 B of 2.0 GiB" in printed
         deleted = await terminal.run("delete", "ann", "photo", "--expected-version", "2")
         assert deleted == (0, b"deleted key 'photo' of ann (version 4)\n")
+
+
+async def test_delete_by_prefix(tmp_path: Path, capsysbinary: pytest.CaptureFixture[bytes]) -> None:
+    """--prefix deletes and counts the matching keys. An empty prefix, a pattern or a slip in quoting deletes none."""
+    async with cluster(one_shard()) as c:
+        config = tmp_path / "cluster.toml"
+        config.write_text(CONFIG.format(c.master.address))
+        terminal = Terminal(config, capsysbinary)
+        await c.client.write("ann", [Put(key, b"1") for key in ("my", "my notes/1", "my notes/2", "other")])
+        for arguments, expected_status, expected in (
+            (("--prefix", ""), 1, b"the prefix is empty, and would match every key of user 'ann'"),
+            (("--prefix", "my", "notes/"), 2, b"specify exactly one of KEY or --prefix"),
+            (("my", "--prefix", ""), 2, b"specify exactly one of KEY or --prefix"),
+            ((), 2, b"specify exactly one of KEY or --prefix"),
+            (("--prefix", "my", "--expected-version", "1"), 2, b"--expected-version is for one KEY"),
+            (("--prefix", "*"), 0, b"deleted 0 keys of ann with prefix '*'"),
+            (("--prefix", "%"), 0, b"deleted 0 keys"),
+        ):
+            status, printed = await terminal.run("delete", "ann", *arguments)
+            assert (status, expected in printed) == (expected_status, True), printed
+        assert await terminal.run_json("delete", "ann", "--prefix", "my ") == {"prefix": "my ", "deleted": 2}
+        assert await terminal.run("delete", "ann", "--prefix", "o") == (0, b"deleted 1 key of ann with prefix 'o'\n")
+        assert [entry.key async for entry in c.client.scan("ann")] == ["my"]
 
 
 async def test_rejected_requests_give_a_one_line_error(

@@ -436,6 +436,42 @@ ASYNC_ORDER = ("put", "get", "get_many", "read", "scan", "describe_user", "delet
 NAMES = {name: getattr(coordinator.client, name) for name in coordinator.client.__all__}
 
 
+async def test_delete_prefix_takes_few_writes_and_spares_the_neighbours() -> None:
+    """600 values and a log go in three writes. Keys on either side of the prefix, and other users' keys, remain."""
+    async with cluster(one_shard()) as c:
+        await c.client.write(ANN, [Put(f"notes/{number}", b"1") for number in range(600)])
+        await c.client.append(ANN, "notes/\U0010ffff", b"1")
+        await c.client.put("bob", "notes/1", b"1")
+        before = await c.client.write(ANN, [Put(key, b"1") for key in ("notes", "notes.", "notes0")])
+        assert await c.client.delete_prefix(ANN, "notes/") == 601
+        assert await c.client.delete_prefix(ANN, "notes/") == 0
+        assert [entry.key async for entry in c.client.scan(ANN)] == ["notes", "notes.", "notes0"]
+        assert await c.client.get("bob", "notes/1") is not None
+        assert (await c.client.put(ANN, "after", b"1")).version == before.version + 4
+
+
+async def test_a_partial_delete_prefix_is_no_definite_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A refusal of the second write says how many keys are gone, and another call deletes the rest."""
+    async with cluster(one_shard()) as c:
+        await c.client.write(ANN, [Put(f"notes/{number}", b"1") for number in range(300)])
+        write = c.client.write
+
+        async def refuse(*arguments: Any, **options: Any) -> Written:
+            raise Forbidden("the certificate was revoked")
+
+        async def write_once(*arguments: Any, **options: Any) -> Written:
+            monkeypatch.setattr(c.client, "write", refuse)
+            return await write(*arguments, **options)
+
+        monkeypatch.setattr(c.client, "write", write_once)
+        with pytest.raises(OutcomeUnknown, match="after deleting 250 keys with prefix 'notes/': the certificate was"):
+            await c.client.delete_prefix(ANN, "notes/")
+        with pytest.raises(Forbidden):
+            await c.client.delete_prefix(ANN, "notes/")
+        monkeypatch.setattr(c.client, "write", write)
+        assert await c.client.delete_prefix(ANN, "notes/") == 50
+
+
 def examples(kind: type, order: tuple[str, ...]) -> list[doctest.Example]:
     """Return the doctest examples of a class's methods, in an order in which they build on each other."""
     methods = inspect.getmembers(kind, inspect.isfunction)
