@@ -11,8 +11,9 @@ import click
 
 from coordinator.api.v1.backup_pb2 import BackupDestination
 from coordinator.client import ClusterClient
+from coordinator.common.config.document import MissingConfigFile, read_config_text
 from coordinator.common.config.gateway import describe_tls_choice, lacks_tls_choice
-from coordinator.common.config.loader import MissingConfigFile, find_daemon_config, load, read_config_text
+from coordinator.common.config.loader import find_daemon_config, load
 from coordinator.common.config.sections.scaling import ShardScalingSettings, describe_unknown_pool
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.output import join_lines

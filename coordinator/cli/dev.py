@@ -18,8 +18,9 @@ from pathlib import Path
 import click
 
 from coordinator.apps.threads.links import create_link, offered_tasks
+from coordinator.common.config.document import CONFIG_NAME
 from coordinator.common.config.environment import CONFIG_VARIABLE
-from coordinator.common.config.loader import CONFIG_NAME, load
+from coordinator.common.config.loader import load
 from coordinator.common.config.text_files import decode_text
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import RunnableGroup, Session, pass_session

@@ -11,6 +11,8 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+import click
+
 from coordinator.api import records
 from coordinator.api.conversion import to_proto
 from coordinator.client import ClusterClient
@@ -27,6 +29,15 @@ REFRESH_S = 5.0
 LAUNCHES_MAX = 10_000
 """The most launches a master returns in one response."""
 _ON_A_WORKER = ("committed", "running")
+
+drain_timeout_option = click.option(
+    "--wait-timeout",
+    "timeout_s",
+    type=click.FloatRange(min=0),
+    default=3600.0,
+    show_default=True,
+    help="Seconds for the drain.",
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ import click
 import psutil
 
 from coordinator.api import records
-from coordinator.cli.drain import DrainMonitor
+from coordinator.cli.drain import DrainMonitor, drain_timeout_option
 from coordinator.client import ClusterClient
 from coordinator.common.config.loader import load, worker_settings
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
@@ -52,14 +52,6 @@ directory_option = click.option(
     "directory",
     type=click.Path(file_okay=False, readable=False, path_type=Path),  # A later check says how to repair it.
     help="The worker's directory (default: ~/.local/state/coordinator/workers/NODE).",
-)
-drain_timeout_option = click.option(
-    "--wait-timeout",
-    "timeout_s",
-    type=click.FloatRange(min=0),
-    default=3600.0,
-    show_default=True,
-    help="Seconds for the drain.",
 )
 dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would happen without changing anything.")
 

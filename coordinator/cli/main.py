@@ -1,15 +1,20 @@
 """The clusterctl entry point: global options and the list of commands.
 
 A command's module is imported only when it runs. Keep gRPC and other slow imports out of this module's top level.
+
+Imports are most of a command's time. So what only some commands or options need, such as rich, YAML or the whole
+configuration, is imported by the function that uses it. tests/integration/coordinator/cli/test_imports.py checks that.
 """
 
 from __future__ import annotations
 
+import atexit
+import gc
 import io
 import os
 import sys
 import traceback
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import click
@@ -136,10 +141,18 @@ def cli(
     Exit status: 0 success, 1 refused or failed, 2 usage error, 3 cluster unreachable, 4 outcome of a change unknown,
     5 `deploy --dry-run` found that the deployment would be stopped.
     """
+    _resume_garbage_collection()
     session = context.obj
     session.config_path, session.addresses, session.timeout_s = config, address, timeout
     session.certificate_directory, session.identity_name = certificate_directory, identity_name
     session.output = output or session.output
+
+
+def _resume_garbage_collection() -> None:
+    """End the pause that `main` began, now that the command is imported."""
+    if not gc.isenabled():
+        gc.freeze()  # Otherwise the next collection, or the one at exit, would do the work that was saved.
+        gc.enable()
 
 
 def run(arguments: list[str] | None = None) -> int:
@@ -168,14 +181,28 @@ def _print_error(text: str) -> None:
     echo(multiline(text.removesuffix("\n")), err=True)
 
 
+def _exit_without_teardown(statuses: list[int]) -> None:
+    """End the process if the command has returned a status. Freeing its modules would add a tenth to its time."""
+    if statuses:
+        with suppress(OSError, ValueError):  # Python reports a failed flush when it tries again.
+            sys.stdout.flush()
+            sys.stderr.flush()
+            os._exit(statuses[0])
+
+
 def main() -> None:
     """Run `clusterctl`."""
+    gc.disable()  # Imports leave almost no garbage, and looking for it takes a tenth of their time.
     sys.excepthook = lambda kind, error, trace: _print_error("".join(traceback.format_exception(error)))
     # clusterctl reports connection errors itself. gRPC reads this variable when it is imported.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     if sys.platform == "win32":  # Redirected output would use the ANSI code page, which lacks most characters.
         sys.stdout.reconfigure(encoding="utf-8")
-    sys.exit(run())
+    statuses: list[int] = []
+    # This runs last: after Python has joined the threads, and after the exit functions that a command registers.
+    atexit.register(_exit_without_teardown, statuses)
+    statuses.append(run())
+    sys.exit(statuses[0])
 
 
 if __name__ == "__main__":

@@ -9,8 +9,6 @@ import click
 
 from coordinator.api import records
 from coordinator.client import ClusterClient
-from coordinator.common.config.loader import master_settings
-from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.formatting import NOTHING, age, size
 from coordinator.common.console.output import echo, join_lines
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
@@ -151,6 +149,9 @@ def add(session: Session, master: str) -> None:
     Examples:
       clusterctl --config new.toml masters add m4
     """
+    from coordinator.common.config.loader import master_settings
+    from coordinator.common.config.settings import ClusterConfig
+
     new = master_settings(session.load_config() or ClusterConfig(), master)
     session.client(ClusterClient).masters.add(new.id, new.grpc_address, new.peer_address, new.http_address)
     session.show({}, lambda: f"{master} was added; it votes once it has caught up and there are three masters")

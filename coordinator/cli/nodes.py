@@ -9,7 +9,6 @@ import click
 
 from coordinator.api import records
 from coordinator.cli.drain import DrainMonitor, runs_of
-from coordinator.cli.join_leave import join, leave
 from coordinator.cli.moves import planned_moves_table
 from coordinator.cli.removal import remove
 from coordinator.cli.worker_health import health_report, health_text
@@ -144,7 +143,11 @@ def summarize_moves(moves: Sequence[records.PlannedMove]) -> str:
     return f"{targets.total()} moves ({now} at once): {listed}"
 
 
-@click.group(cls=Group, commands=[join, leave, remove, join_tokens])
+@click.group(
+    cls=Group,
+    commands=[remove, join_tokens],
+    on_demand={"join": "coordinator.cli.join_leave:join", "leave": "coordinator.cli.join_leave:leave"},
+)
 def nodes() -> None:
     """Inspect, admit, drain or remove workers."""
 

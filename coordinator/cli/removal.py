@@ -11,8 +11,7 @@ from functools import partial
 
 import click
 
-from coordinator.cli.drain import DrainMonitor
-from coordinator.cli.join_leave import drain_timeout_option
+from coordinator.cli.drain import DrainMonitor, drain_timeout_option
 from coordinator.cli.masters import standby_note, warning_of_ended_backups
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import split_address

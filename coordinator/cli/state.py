@@ -12,7 +12,7 @@ from pathlib import Path
 
 import click
 
-from coordinator.client import ClusterClient
+from coordinator.client.state import StateClient
 from coordinator.common.console.formatting import hash_text, size
 from coordinator.common.console.output import RawOutput, join_lines
 from coordinator.common.console.session import Group, Session, pass_session
@@ -129,7 +129,7 @@ def get_key(session: Session, user: str, key: str, stale: bool, raw: bool) -> No
       clusterctl state get ann photo --raw > photo.jpg
       clusterctl state get ann name -o json | jq -r .version
     """
-    found = session.client(ClusterClient).state.read(user, [key], stale=stale)
+    found = session.client(StateClient).read(user, [key], stale=stale)
     entry = next(iter(found.entries), None)
     if entry is None:
         advice = f"`clusterctl state scan {user}` lists the keys"
@@ -162,7 +162,7 @@ def put_key(
       date | clusterctl state put ann seen -
     """
     content = _content(value, path)
-    written = session.client(ClusterClient).state.put(user, key, content, expected_version=expected_version)
+    written = session.client(StateClient).put(user, key, content, expected_version=expected_version)
     response: dict[str, Plain] = {"key": key, "version": written.version}
     session.show(response, lambda: f"stored {len(content)} bytes as version {written.version}")
 
@@ -192,13 +192,13 @@ def delete_key(session: Session, user: str, key: str | None, prefix: str | None,
         return
     if prefix is not None or key is None:
         raise click.UsageError("specify exactly one of KEY or --prefix")
-    written = session.client(ClusterClient).state.delete(user, key, expected_version=expected_version)
+    written = session.client(StateClient).delete(user, key, expected_version=expected_version)
     response: dict[str, Plain] = {"key": key, "version": written.version}
     session.show(response, lambda: f"deleted key {key!r} of {user} (version {written.version})")
 
 
 def _delete_prefix(session: Session, user: str, prefix: str) -> None:
-    deleted = session.client(ClusterClient).state.delete_prefix(user, prefix)
+    deleted = session.client(StateClient).delete_prefix(user, prefix)
     response: dict[str, Plain] = {"prefix": prefix, "deleted": deleted}
     keys = "key" if deleted == 1 else "keys"
     session.show(response, lambda: f"deleted {deleted:,} {keys} of {user} with prefix {prefix!r}")
@@ -218,7 +218,7 @@ def show_log(session: Session, user: str, key: str, start: int | None, limit: in
       clusterctl state log ann history
       clusterctl state log ann history --from 0 --limit 1000 -o json | jq -r '.entries[].value'
     """
-    client = session.client(ClusterClient).state
+    client = session.client(StateClient)
     positions = client.positions(user, key)
     page = client.page(user, key, max(0, positions.stop - limit) if start is None else start, limit)
     entries = list(enumerate(page.values, page.start))
@@ -249,7 +249,7 @@ def append_entries(session: Session, user: str, key: str, values: tuple[str, ...
             json.loads(value.encode())
         except ValueError:
             raise click.UsageError(f"{value!r:.60} is not JSON; put text in double quotes") from None
-    written = session.client(ClusterClient).state.append(user, key, *(value.encode() for value in values))
+    written = session.client(StateClient).append(user, key, *(value.encode() for value in values))
     response: dict[str, Plain] = {"key": key, "version": written.version}
     session.show(response, lambda: f"appended to log {key!r} of {user} (version {written.version})")
 
@@ -270,7 +270,7 @@ def trim_log(session: Session, user: str, key: str, keep: int | None, before: in
     """
     if (keep is None) == (before is None):
         raise click.UsageError("specify exactly one of --keep or --before")
-    client = session.client(ClusterClient).state
+    client = session.client(StateClient)
     written, length = client.trim(user, key, keep=keep, before=before), client.length(user, key)
     response: dict[str, Plain] = {"key": key, "version": written.version, "length": length}
     session.show(response, lambda: f"log {key!r} of {user} now has {length:,} entries")
@@ -287,7 +287,7 @@ def list_users(session: Session, limit: int | None) -> None:
       clusterctl state users --limit 20
       clusterctl state users -o json | jq -r '.users[]'
     """
-    with closing(session.client(ClusterClient).state.users()) as users:
+    with closing(session.client(StateClient).users()) as users:
         if session.output != "table":
             session.show({"users": list(islice(users, limit))}, str)
             return
@@ -315,7 +315,7 @@ def scan_keys(session: Session, user: str, prefix: str, from_key: str, limit: in
     ages_s: list[float] = []
     while not ages_s or (from_key and (limit is None or len(entries) < limit)):
         page_size = min(PAGE_ITEMS_MAX, limit - len(entries) if limit is not None else PAGE_ITEMS_MAX)
-        page = session.client(ClusterClient).state.scan_page(Scan(user, from_key, prefix, page_size, stale))
+        page = session.client(StateClient).scan_page(Scan(user, from_key, prefix, page_size, stale))
         entries += page.entries
         ages_s.append(page.age_s)
         from_key = page.next_key
@@ -336,7 +336,7 @@ def describe_user(session: Session, user: str) -> None:
     Example:
       clusterctl state describe ann
     """
-    about = session.client(ClusterClient).state.describe_user(user)
+    about = session.client(StateClient).describe_user(user)
     response: dict[str, Plain] = {
         "user": user,
         "key_hash": about.key_hash,

@@ -12,32 +12,22 @@ from collections.abc import Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Self
 
-from coordinator.apps.schedules.client import AsyncSchedulesClient, SchedulesClient
-from coordinator.client.internal import AsyncInternalClient, InternalClient
 from coordinator.client.state import AsyncStateClient, StateClient
 from coordinator.common.feature_list import resolve
 from coordinator.common.rpc.admin import AdminClient, AsyncAdminClient
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.locator import ClusterLocator, StrPath
 from coordinator.common.tls.credentials import Credentials
-from coordinator.fleet.quotas.client import AsyncQuotasClient, QuotasClient
-from coordinator.fleet.tasks.client import (
-    AsyncPoolsClient,
-    AsyncQueuesClient,
-    AsyncTasksClient,
-    PoolsClient,
-    QueuesClient,
-    TasksClient,
-    open_router,
-)
 
 if TYPE_CHECKING:
     from coordinator.apps.connections.client import AsyncConnectionsClient, ConnectionsClient
     from coordinator.apps.deployments.client import AsyncDeploymentsClient, DeploymentsClient
     from coordinator.apps.residents.client import AsyncResidentsClient, ResidentsClient
+    from coordinator.apps.schedules.client import SchedulesClient
     from coordinator.apps.secrets.client import AsyncSecretsClient, SecretsClient
     from coordinator.apps.threads.client import AsyncThreadsClient, ThreadsClient
     from coordinator.apps.users.client import AsyncUsersClient, UsersClient
+    from coordinator.client.internal import InternalClient
     from coordinator.features.auth.access.client import AccessClient, AsyncAccessClient
     from coordinator.features.auth.enrolment.client import AsyncJoinTokensClient, JoinTokensClient
     from coordinator.features.auth.tokens.client import AsyncTokensClient, TokensClient
@@ -45,9 +35,11 @@ if TYPE_CHECKING:
     from coordinator.features.cron.client import AsyncCronClient, CronClient
     from coordinator.fleet.monitoring.alerts.client import AlertsClient, AsyncAlertsClient
     from coordinator.fleet.monitoring.client import AsyncMetricsClient, MetricsClient
+    from coordinator.fleet.quotas.client import QuotasClient
     from coordinator.fleet.scaling.autoscaling.client import AsyncScalingClient, ScalingClient
     from coordinator.fleet.scaling.bottlenecks.client import AsyncBottlenecksClient, BottlenecksClient
     from coordinator.fleet.scaling.provisioning.client import AsyncInstancesClient, InstancesClient
+    from coordinator.fleet.tasks.client import PoolsClient, QueuesClient, TasksClient
 
 TIMEOUT_S = 10.0
 
@@ -96,6 +88,12 @@ class AsyncClusterClient(AsyncAdminClient):
         rng: random.Random | None = None,
     ) -> None:
         """Create a client for the given masters, without discovery. Without credentials it uses plaintext."""
+        # Every worker uses these, and must not import them while it serves. A blocking client may need none of them.
+        from coordinator.apps.schedules.client import AsyncSchedulesClient
+        from coordinator.client.internal import AsyncInternalClient
+        from coordinator.fleet.quotas.client import AsyncQuotasClient
+        from coordinator.fleet.tasks.client import AsyncPoolsClient, AsyncQueuesClient, AsyncTasksClient, open_router
+
         connection = Connection(addresses, timeout_s=timeout_s, credentials=credentials, rng=rng)
         super().__init__(connection)
         self.state = connection.shared(AsyncStateClient)
@@ -125,6 +123,12 @@ class AsyncClusterClient(AsyncAdminClient):
 class ClusterClient(AdminClient):
     """A blocking client that any number of threads may share. See `connect`."""
 
+    tasks: TasksClient = _on_first_use("coordinator.fleet.tasks.client:TasksClient")
+    queues: QueuesClient = _on_first_use("coordinator.fleet.tasks.client:QueuesClient")
+    pools: PoolsClient = _on_first_use("coordinator.fleet.tasks.client:PoolsClient")
+    schedules: SchedulesClient = _on_first_use("coordinator.apps.schedules.client:SchedulesClient")
+    quotas: QuotasClient = _on_first_use("coordinator.fleet.quotas.client:QuotasClient")
+    internal: InternalClient = _on_first_use("coordinator.client.internal:InternalClient")
     blobs: BlobsClient = _on_first_use("coordinator.features.blobs.client:BlobsClient")
     deployments: DeploymentsClient = _on_first_use("coordinator.apps.deployments.client:DeploymentsClient")
     residents: ResidentsClient = _on_first_use("coordinator.apps.residents.client:ResidentsClient")
@@ -160,12 +164,6 @@ class ClusterClient(AdminClient):
         super().__init__(connection)
         self._connection = connection
         self.state = StateClient(connection)
-        self.tasks = TasksClient(connection)
-        self.queues = QueuesClient(connection)
-        self.pools = PoolsClient(connection)
-        self.schedules = SchedulesClient(connection)
-        self.quotas = QuotasClient(connection)
-        self.internal = InternalClient(connection)
 
     def close(self) -> None:
         """Close all connections, and wait up to 2 s for the background thread to end. Safe to call more than once."""

@@ -19,7 +19,8 @@ from typing import Self
 
 from coordinator.api import records
 from coordinator.client import ClusterClient
-from coordinator.common.config.loader import render, resolve_path
+from coordinator.common.config.document import resolve_path
+from coordinator.common.config.loader import render
 from coordinator.common.config.sections.backup import BackupSettings
 from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.config.settings import (

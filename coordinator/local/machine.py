@@ -15,17 +15,10 @@ from pathlib import Path
 from typing import Any
 
 from coordinator.common.config.addresses import is_loopback, join_address, split_address
+from coordinator.common.config.document import CONFIG_NAME, resolve_path
 from coordinator.common.config.env_file import read_env_file, with_variables
 from coordinator.common.config.environment import LLM_PREFIX
-from coordinator.common.config.loader import (
-    CONFIG_NAME,
-    master_settings,
-    parse,
-    render,
-    resolve_path,
-    validate,
-    worker_settings,
-)
+from coordinator.common.config.loader import master_settings, parse, render, validate, worker_settings
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.config.settings import ClusterConfig, MasterSettings, PlacementSettings, WorkerSettings

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import LOOPBACK, split_address
-from coordinator.common.config.loader import CONFIG_NAME
+from coordinator.common.config.document import CONFIG_NAME
 from coordinator.common.config.sections.backup import BackupSettings
 from coordinator.common.config.settings import (
     ClusterConfig,

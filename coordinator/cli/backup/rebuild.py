@@ -18,7 +18,8 @@ import psutil
 from coordinator.cli.backup.file import BackupFile, Report
 from coordinator.cli.backup.load import LoadInterrupted, load_user_state
 from coordinator.common.config.addresses import LOOPBACK
-from coordinator.common.config.loader import CONFIG_NAME, parse, render, resolve_path
+from coordinator.common.config.document import CONFIG_NAME, resolve_path
+from coordinator.common.config.loader import parse, render
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.feature_list import DEPLOYED_LLM, resolve

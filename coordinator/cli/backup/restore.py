@@ -18,7 +18,8 @@ from coordinator.cli.backup.load import load_user_state
 from coordinator.cli.backup.options import FILE, Choice, choice_options
 from coordinator.cli.backup.rebuild import build_machine, claiming
 from coordinator.client import ClusterClient
-from coordinator.common.config.loader import CONFIG_NAME, master_settings
+from coordinator.common.config.document import CONFIG_NAME
+from coordinator.common.config.loader import master_settings
 from coordinator.common.console.formatting import local_time
 from coordinator.common.console.output import join_lines
 from coordinator.common.console.progress import Progress

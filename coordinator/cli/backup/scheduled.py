@@ -12,7 +12,8 @@ from pathlib import Path
 from coordinator.cli.backup.create import back_up_cluster
 from coordinator.cli.backup.encryption import parse_recipient
 from coordinator.client import ClusterClient
-from coordinator.common.config.loader import CONFIG_NAME, parse
+from coordinator.common.config.document import CONFIG_NAME
+from coordinator.common.config.loader import parse
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.files import remove_tree
 from coordinator.common.runtime.space import measure_space

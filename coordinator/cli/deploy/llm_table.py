@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from coordinator.apps.deployments.environment import read_llm, read_llm_table
-from coordinator.common.config.loader import CONFIG_NAME
+from coordinator.common.config.document import CONFIG_NAME
 from coordinator.common.config.text_files import read_text
 from coordinator.common.console.output import echo
 from coordinator.common.model.errors import CoordinatorError

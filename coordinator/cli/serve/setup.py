@@ -17,9 +17,10 @@ from coordinator.cli.removal import Daemons, remove_daemons
 from coordinator.cli.serve.release import import_current_release
 from coordinator.client import ClusterClient
 from coordinator.common.config.addresses import LOOPBACK, check_address, join_address, split_address
+from coordinator.common.config.document import resolve_path
 from coordinator.common.config.env_file import read_env_file
 from coordinator.common.config.gateway import TLS_VARIABLE, check_tls_choice
-from coordinator.common.config.loader import load, master_settings, resolve_path, worker_settings
+from coordinator.common.config.loader import load, master_settings, worker_settings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.output import echo
 from coordinator.common.model.errors import CoordinatorError

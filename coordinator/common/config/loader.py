@@ -12,10 +12,10 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from coordinator.common.config.diagnostics import Report
+from coordinator.common.config.document import CONFIG_NAME, base_directory, parse_document, read_document, resolve_path
 from coordinator.common.config.environment import (
     CONFIG_VARIABLE,
     CONSUL_TOKEN_VARIABLE,
-    apply_overrides,
     defines_masters,
     override_values,
 )
@@ -36,16 +36,12 @@ from coordinator.common.config.settings import (
     MasterSettings,
     WorkerSettings,
 )
-from coordinator.common.config.text_files import read_text
-from coordinator.common.config.toml import parse_toml
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.options import check_id
 
 if TYPE_CHECKING:
     from coordinator.api import records
     from coordinator.common.model import Member
-
-CONFIG_NAME = "cluster.toml"
 
 # The plain options of ClusterConfig are in [cluster]; each of its other fields is a section.
 _CLUSTER_OPTIONS = [option for option in list_options(ClusterConfig) if not option.table_class]
@@ -64,39 +60,8 @@ def load(path: pathlib.Path | None, environment: Mapping[str, str] = os.environ)
 
     With None, read only the environment, and resolve directories relative to the working directory.
     """
-    if path is None:
-        document, report = Table(), Report("environment")
-        apply_overrides(document, report, environment)
-        return _resolve_paths(_read(document, report), pathlib.Path.cwd())
-    text = read_config_text(path)
-    return _resolve_paths(parse(text, str(path), environment=environment), path.parent.resolve())
-
-
-class MissingConfigFile(ConfigError):
-    """The configuration file does not exist."""
-
-    def __init__(self, path: pathlib.Path) -> None:
-        self.problem = f"{path}: there is no such file"
-        super().__init__([f"{self.problem}; name one with --config"])
-
-
-def read_config_text(path: pathlib.Path) -> str:
-    """Return the text of a configuration file. Raises MissingConfigFile or another ConfigError."""
-    try:
-        return read_text(path)
-    except ConfigError as error:
-        if isinstance(error.__cause__, FileNotFoundError):
-            raise MissingConfigFile(path) from None
-        raise
-
-
-def resolve_path(parent: pathlib.Path, path: str | pathlib.Path) -> pathlib.Path:
-    """Resolve a path in a configuration file that is in the directory `parent`. "~" is the home directory."""
-    literal = parent / path
-    # Version 0.2.0 created a directory named "~". A daemon must not start empty while its data is there.
-    if os.path.exists(literal):
-        return literal
-    return parent / os.path.expanduser(path)
+    document, report = read_document(path, environment)
+    return _resolve_paths(_read(document, report), base_directory(path))
 
 
 def _resolve_paths(config: ClusterConfig, parent: pathlib.Path) -> ClusterConfig:
@@ -112,10 +77,7 @@ def _resolve_paths(config: ClusterConfig, parent: pathlib.Path) -> ClusterConfig
 
 def parse(text: str, source: str, *, environment: Mapping[str, str] | None = None) -> ClusterConfig:
     """Parse TOML text, with the overrides in `environment`. `source` names the file in errors. Raises ConfigError."""
-    document = parse_toml(text, source)
-    report = Report(source, text + "\n")
-    if environment:
-        apply_overrides(document, report, environment)
+    document, report = parse_document(text, source, environment or {})
     return _read(document, report)
 
 
@@ -145,7 +107,7 @@ def read_sections(document: Table, report: Report) -> ClusterConfig:
 
 def _read(document: Table, report: Report) -> ClusterConfig:
     config = read_sections(document, report)
-    check_daemons(config, report)
+    check_daemons(config, report, worker_ids=[worker.id for worker in config.workers])
     report.raise_if_invalid()
     return config
 

@@ -1,35 +1,21 @@
-"""Build settings from parsed tables, validating each option with pydantic.
+"""Build settings from parsed tables.
 
 Options are validated one by one, and an invalid one falls back to its default. Validating a whole model would stop
 before the rules that span options, and the user would have to fix the file in several rounds.
 """
 
 import dataclasses
-import datetime
-import difflib
 import math
 import operator
-import re
-from collections.abc import Iterable, Sequence
-from functools import cache
-from typing import Annotated, Any, Literal
-
-from pydantic import AfterValidator, ConfigDict, Field, TypeAdapter, ValidationError
+from collections.abc import Sequence
+from typing import Any
 
 from coordinator.common.config.diagnostics import Report
-from coordinator.common.config.schema import Option, Table, list_options, name_field
+from coordinator.common.config.schema import Option, Table, format_choices, list_options, name_field
 from coordinator.common.config.toml import KeyPath, format_key
-from coordinator.common.model.options import Compare, Range, StringMap, Validator, check_id
+from coordinator.common.model.options import Compare, StringMap, Validator, check_id
 
 _RELATIONS = {"at most": operator.le, "at least": operator.ge, "less than": operator.lt, "greater than": operator.gt}
-_EXPECTED: dict[Any, str] = {
-    str: "a quoted string",
-    int: "an integer",
-    float: "a finite number",
-    bool: "true or false",
-    tuple[str, ...]: 'an array of strings, such as ["a", "b"]',
-    StringMap: 'a table of strings, such as { name = "value" }',
-}
 
 
 def read_settings[T](cls: type[T], table: object, report: Report, path: KeyPath = ()) -> T:
@@ -43,8 +29,10 @@ def read_settings[T](cls: type[T], table: object, report: Report, path: KeyPath 
 class Reader:
     """Reads the tables of one document and records errors in a report."""
 
-    def __init__(self, report: Report) -> None:
+    def __init__(self, report: Report, *, ignores_unknown_in: Sequence[KeyPath] = ()) -> None:
+        """`ignores_unknown_in` names the tables of which the caller reads only some keys."""
         self._report = report
+        self._ignores_unknown_in = ignores_unknown_in
         self._comparisons: list[tuple[KeyPath, Compare]] = []
 
     def read_table(self, cls: Any, table: object, path: KeyPath, base: Any = None, /, **fixed: str) -> Any:
@@ -61,8 +49,10 @@ class Reader:
         table = self._require_table(raw, parent)
         known = [*extra_keys, *(option.key for option in options)]
         for key in table:
-            if key not in known:
-                close = difflib.get_close_matches(str(key), known, n=1, cutoff=0.5)
+            if key not in known and parent not in self._ignores_unknown_in:
+                from difflib import get_close_matches
+
+                close = get_close_matches(str(key), known, n=1, cutoff=0.5)
                 advice = f"did you mean {close[0]}?" if close else f"use {format_choices(known)}"
                 self._report.reject((*parent, str(key)), f"is not a known {'key' if parent else 'section'}; {advice}")
         values: Table = {}
@@ -118,17 +108,14 @@ class Reader:
         return ()
 
     def _read_value(self, option: Option, raw: Any, path: KeyPath, default: Any) -> Any:
-        report, adapter = self._report, _adapter(option)
+        report = self._report
         try:
-            if path in report.variables and isinstance(raw, str):
-                value = adapter.validate_json(raw) if option.is_array else adapter.validate_strings(raw)
-            else:
-                value = adapter.validate_python(tuple(raw) if isinstance(raw, list) else raw, strict=True)
-        except ValidationError as error:
+            value = _convert(option, raw, is_variable=path in report.variables)
+        except ValueError as error:
             # A misplaced table may contain a secret.
             if not option.is_secret and not isinstance(raw, dict | list):
                 report.values[path] = raw
-            report.reject(path, _explain(option, error))
+            report.reject(path, str(error))
             return default
         if not option.is_secret:
             report.values[path] = value
@@ -139,66 +126,14 @@ class Reader:
         return tuple(sorted((dict(default) | value).items())) if option.type == StringMap else value
 
 
-@cache
-def _adapter(option: Option) -> TypeAdapter[Any]:
-    hint: Any = dict[str, str] if option.type == StringMap else option.type
-    if option.choices:
-        hint = Annotated[Literal[tuple(option.choices)], AfterValidator(lambda name: option.choices[name])]
-    for bounds in option.find(Range):
-        hint = Annotated[hint, Field(ge=bounds.minimum, le=bounds.maximum)]
-    is_unbounded = any(bounds.maximum == math.inf for bounds in option.find(Range))
-    return TypeAdapter(hint, config=ConfigDict(allow_inf_nan=is_unbounded))
+def _convert(option: Option, raw: Any, *, is_variable: bool) -> Any:
+    """Return the value for an option. Raises ValueError with the remedy."""
+    if isinstance(raw, str) and raw in option.choices:
+        return option.choices[raw]
+    is_plain = isinstance(raw, bool) or (isinstance(raw, str) and raw.isascii())
+    if is_plain and type(raw) is option.type and not option.choices:
+        return raw
+    # Importing pydantic takes as long as all else in a command, and a client's options end above.
+    from coordinator.common.config.values import convert
 
-
-def _explain(option: Option, error: ValidationError) -> str:
-    detail = error.errors()[0]
-    if option.choices:
-        return f"is not known; use {format_choices(option.choices)}"
-    if size := {"greater_than_equal": "small", "less_than_equal": "large"}.get(detail["type"]):
-        (bounds,) = option.find(Range)
-        return f"is too {size}; use {bounds.minimum} to {bounds.maximum}"
-    if detail["type"] == "string_type":
-        return _explain_missing_quotes(option, location=detail["loc"], found=detail["input"])
-    if detail["type"] == "string_unicode":
-        return "has an escape that is half of a character; write the character itself"
-    return f"must be {_EXPECTED[option.type]}" if option.type in _EXPECTED else f"is invalid: {detail['msg']}"
-
-
-def _explain_missing_quotes(option: Option, *, location: tuple[int | str, ...], found: object) -> str:
-    """Name the element that was parsed as another type than a string, such as YAML's `no`. Its value may be secret."""
-    kind = _kind_of(found)
-    advice = "give it a value, in quotes" if found is None else "quote it"
-    if not location:
-        return f"must be a quoted string, but is {kind}; {advice}"
-    if option.type != StringMap:
-        return f"must be an array of strings, but element [{location[0]}] is {kind}; {advice}"
-    if location[-1] == "[key]":
-        return f"must be a table of strings, but a name is {kind}; quote it"
-    # A mistyped entry, such as NAME=value, has the secret in its name.
-    is_plain_name = found is not None and re.fullmatch(r"[\w.-]+", str(location[0]))
-    entry = location[0] if is_plain_name else "an entry"
-    return f"must be a table of strings, but {entry} is {kind}; {advice}"
-
-
-def _kind_of(value: object) -> str:
-    match value:
-        case None:
-            return "null"
-        case bool():
-            return "a boolean"
-        case int() | float():
-            return "a number"
-        case datetime.date() | datetime.time():
-            return "a date or time"
-        case dict():
-            return "a table"
-        case list() | tuple():
-            return "an array"
-        case _:
-            return "of another type"
-
-
-def format_choices(names: Iterable[str]) -> str:
-    """Format names as `"a", "b" or "c"`."""
-    *others, last = (f'"{name}"' for name in names)
-    return f"{', '.join(others)} or {last}" if others else last
+    return convert(option, raw, is_variable=is_variable)

@@ -1,16 +1,32 @@
 """Rules that span daemons: unique ids and addresses, the number of masters, and plaintext only on loopback."""
 
+from collections.abc import Sequence
+from typing import Protocol
+
 from coordinator.common.config.addresses import is_loopback, is_wildcard
 from coordinator.common.config.diagnostics import Report
-from coordinator.common.config.settings import ClusterConfig
+from coordinator.common.config.sections.masters import MasterSettings, SecuritySettings
 from coordinator.common.config.toml import KeyPath
 
 MASTERS_MAX = 7
 
 
-def check_daemons(config: ClusterConfig, report: Report) -> None:
+class _Config(Protocol):
+    """What `ClusterConfig` and `ClientConfig` share."""
+
+    @property
+    def masters(self) -> tuple[MasterSettings, ...]: ...
+
+    @property
+    def masters_changed(self) -> bool: ...
+
+    @property
+    def security(self) -> SecuritySettings: ...
+
+
+def check_daemons(config: _Config, report: Report, *, worker_ids: Sequence[str]) -> None:
     """Record violations in `report`."""
-    daemons = [("masters", master.id) for master in config.masters] + [("workers", w.id) for w in config.workers]
+    daemons = [("masters", master.id) for master in config.masters] + [("workers", each) for each in worker_ids]
     listeners: dict[tuple[str, int], KeyPath] = {}
     for table in (*daemons, ("worker",)):
         if config.security.mode == "plaintext" and report.values.get(tls := (*table, "gateway_tls")) is True:
@@ -31,7 +47,7 @@ def check_daemons(config: ClusterConfig, report: Report) -> None:
             if is_wildcard(address):
                 host = str(table)  # It stands for a different address on each machine.
             # When workers are listed, [worker] only supplies their defaults.
-            if int(port) and not (table == ("worker",) and config.workers):
+            if int(port) and not (table == ("worker",) and worker_ids):
                 first = listeners.setdefault(("127.0.0.1" if host == "localhost" else host, int(port)), path)
                 if first != path:
                     report.reject(path, f"is taken by {report.describe(first)}; use another port", first)

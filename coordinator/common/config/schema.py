@@ -2,7 +2,7 @@
 
 import dataclasses
 import enum
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cache
 from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
 
@@ -103,3 +103,9 @@ def format_table(table: Table, path: KeyPath = (), in_array: bool = False) -> It
     for key, value in nested.items():
         for item in value if isinstance(value, list) else [value]:
             yield from format_table(item, (*path, key), isinstance(value, list))
+
+
+def format_choices(names: Iterable[str]) -> str:
+    """Format names as `"a", "b" or "c"`."""
+    *others, last = (f'"{name}"' for name in names)
+    return f"{', '.join(others)} or {last}" if others else last

@@ -23,6 +23,9 @@ from coordinator.common.config.sections.blobs import BlobSettings
 from coordinator.common.config.sections.bottlenecks import BottleneckSettings
 from coordinator.common.config.sections.cron import CronSettings
 from coordinator.common.config.sections.health import HealthSettings
+from coordinator.common.config.sections.masters import ADDRESS, DEFAULT_CLUSTER_NAME
+from coordinator.common.config.sections.masters import MasterSettings as MasterSettings
+from coordinator.common.config.sections.masters import SecuritySettings as SecuritySettings
 from coordinator.common.config.sections.monitoring import MonitoringSettings
 from coordinator.common.config.sections.provisioner import ProvisionerSettings, ShardProvisionerSettings
 from coordinator.common.config.sections.scaling import ScalingSettings
@@ -45,8 +48,6 @@ from coordinator.common.model.options import (
     matches,
 )
 
-ADDRESS = Validator(check_address)
-MASTER_BIND = Validator(lambda address: check_address(address, allow_wildcard=True) if address else None)
 WORKER_ADDRESS = Validator(lambda address: check_address(address, port_min=0, allow_wildcard=True))
 OPTIONAL_WORKER_ADDRESS = Validator(lambda address: WORKER_ADDRESS.function(address) if address else None)
 AUTOMATIC_ADDRESS = "127.0.0.1:0"
@@ -58,26 +59,6 @@ ORIGIN = matches(
 SERVICE_NAME = matches(
     r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?", "is not a service name; use 1 to 63 letters, digits and hyphens"
 )
-
-
-@dataclass(frozen=True, slots=True)
-class MasterSettings:
-    """Addresses of one master. A new cluster needs the same list of 1, 3 or 5 masters on every daemon. Three tolerate
-    one failure; five tolerate two."""
-
-    id: Annotated[str, TableName()]
-    grpc_address: Annotated[str, ADDRESS]
-    """gRPC address for clients and workers."""
-    peer_address: Annotated[str, ADDRESS]
-    """Raft address for the other masters."""
-    http_address: Annotated[str, ADDRESS]
-    """Address of /health and /metrics. They are read-only but unauthenticated, so use loopback or a trusted network."""
-    grpc_bind: Annotated[str, MASTER_BIND] = ""
-    """Address to listen on, if it differs from grpc_address, as with NAT or a published container port."""
-    peer_bind: Annotated[str, MASTER_BIND] = ""
-    """Address to listen on, if it differs from peer_address."""
-    http_bind: Annotated[str, MASTER_BIND] = ""
-    """Address to listen on, if it differs from http_address."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,18 +108,6 @@ class DiscoverySettings:
     backend: Literal["embedded", "consul"] = "embedded"
     """"embedded" uses the [masters] tables. With "consul", daemons register in Consul and look each other up there."""
     consul: ConsulSettings = field(default_factory=ConsulSettings)
-
-
-@dataclass(frozen=True, slots=True)
-class SecuritySettings:
-    """Authentication on all gRPC and peer ports."""
-
-    mode: Literal["mtls", "plaintext"] = "mtls"
-    """"mtls" requires a certificate from the cluster's CA, whose role sets the caller's permissions; see `clusterctl
-    certs`. "plaintext" gives every caller full access and is only allowed on loopback addresses."""
-    directory: Annotated[str, DIRECTORY, PATH] = "certificates"
-    """Location of authority.crt, ROLE-ID.crt and ROLE-ID.key, relative to the configuration file. Masters need the
-    CA key, authority.key, to renew certificates, accept join tokens and take backups. Workers never need it."""
 
 
 STATELESS_SLOWDOWN_MAX = 4.0
@@ -368,7 +337,7 @@ class LoggingSettings:
 class ClusterConfig:
     """The whole configuration."""
 
-    name: Annotated[str, NAME] = "cluster"
+    name: Annotated[str, NAME] = DEFAULT_CLUSTER_NAME
     """Cluster name. Daemons reject peers from a cluster with a different name."""
     data_directory: Annotated[str, DIRECTORY, PATH] = "data"
     """Parent of each daemon's own data directory, relative to the configuration file. "~" is the home directory."""

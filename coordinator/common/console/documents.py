@@ -9,7 +9,6 @@ from coordinator.common.config.nesting import check_nesting
 from coordinator.common.config.pasted_text import pasted_text_advice
 from coordinator.common.config.text_files import read_text
 from coordinator.common.config.toml import parse_toml
-from coordinator.common.console.yaml_input import parse_yaml
 from coordinator.common.model.errors import ConfigError
 
 
@@ -22,6 +21,8 @@ def load_document(path: Path) -> tuple[object, str]:
         case ".json":
             return parse_json(text, str(path)), ""
         case _:
+            from coordinator.common.console.yaml_input import parse_yaml
+
             return parse_yaml(text, str(path)), ""
 
 

@@ -5,7 +5,6 @@ from contextlib import contextmanager
 
 import click
 
-from coordinator.common.console.full_disk import full_disk_problem
 from coordinator.common.console.output import echo, join_lines, safe
 from coordinator.common.console.session import Session, Target
 from coordinator.common.model.error_help import help_note
@@ -19,7 +18,6 @@ from coordinator.common.model.errors import (
     WorkerUnreachable,
 )
 from coordinator.common.rpc.errors import refusal_of
-from coordinator.common.tls.diagnosis import tls_problem
 
 EXIT_FAILED = 1
 EXIT_USAGE = 2
@@ -47,6 +45,8 @@ def explain(error: CoordinatorError, session: Session) -> tuple[str, int]:
 
 
 def _explain_unreachable(session: Session, target: Target) -> tuple[str, int]:
+    from coordinator.common.tls.diagnosis import tls_problem
+
     tried = f"{', '.join(target.addresses)} (from {target.source})"
     for address in target.addresses:
         problem = tls_problem(address, target.credentials)
@@ -57,9 +57,11 @@ def _explain_unreachable(session: Session, target: Target) -> tuple[str, int]:
 
 
 def _full_disk_problem(session: Session) -> str:
+    from coordinator.common.console.full_disk import full_disk_problem
+
     try:
         config = session.load_config()
-    except ConfigError:  # The file has changed since the command read it.
+    except ConfigError:  # The command has not needed the section that is invalid.
         return ""
     return full_disk_problem(config) if config else ""
 

@@ -12,7 +12,6 @@ import sys
 from typing import IO, Any
 
 import click
-import yaml
 
 from coordinator.common.model.escaping import escape, safe_json
 
@@ -48,16 +47,11 @@ def json_text(value: object, indent: int | None = None) -> Block:
     return Block(safe_json(value, indent=indent))
 
 
-class _Dumper(yaml.SafeDumper):
-    """Puts strings with unsafe characters in double quotes, where YAML has the same escapes as Python."""
-
-    def represent_scalar(self, tag: str, value: Any, style: str | None = None) -> yaml.ScalarNode:
-        return super().represent_scalar(tag, value, style if escape(value) == value else '"')
-
-
 def yaml_text(value: object, width: int = 100) -> Block:
     """Format a value as YAML, losslessly."""
-    return multiline(yaml.dump(value, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=width).rstrip("\n"))
+    from coordinator.common.console.yaml_output import dump_yaml
+
+    return multiline(dump_yaml(value, width).rstrip("\n"))
 
 
 def echo(text: str, *, err: bool = False, file: IO[Any] | None = None, newline: bool = True) -> None:

@@ -8,9 +8,6 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import TextIO
 
-from rich.console import Console
-from rich.text import Text
-
 from coordinator.common.console.output import echo, safe
 
 POLL_S = 0.25
@@ -24,6 +21,8 @@ class Progress:
     def __init__(self, stream: TextIO | None = None, now: Callable[[], float] = time.monotonic) -> None:
         self._stream = stream if stream is not None else sys.stderr
         self._now = now
+        from rich.console import Console
+
         console = Console(file=self._stream)
         self._spinner = console.status("") if self._stream.isatty() and console.is_interactive else None
         self._last = ""
@@ -49,6 +48,8 @@ class Progress:
         if line == self._last:
             return
         if self._spinner:
+            from rich.text import Text
+
             self._spinner.update(Text(safe(line)))
             self._spinner.start()
         elif self._now() - self._last_s >= PLAIN_LINE_EVERY_S:

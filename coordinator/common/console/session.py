@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -13,6 +14,7 @@ from coordinator.api.conversion import Record
 from coordinator.common.console.options import output_option
 from coordinator.common.console.output import echo, json_text, yaml_text
 from coordinator.common.console.structure import Plain, to_plain
+from coordinator.common.feature_list import resolve
 from coordinator.common.rpc.connection import Connection
 from coordinator.common.rpc.locator import ClusterLocator
 from coordinator.common.tls.credentials import Credentials
@@ -142,10 +144,26 @@ class Command(click.Command):
 
 
 class Group(click.Group):
-    """A group whose subcommands are `Command` instances."""
+    """A group whose subcommands are `Command` instances.
+
+    Args:
+        on_demand: Subcommands with slow imports that the others do not need, as "module:attribute" by name.
+    """
 
     command_class = Command
     group_class = type
+
+    def __init__(self, *arguments: Any, on_demand: Mapping[str, str] | None = None, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._on_demand = on_demand or {}
+        for name in self._on_demand:
+            self.add_command(click.Command(name))  # With a placeholder, click lists the name and suggests it.
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name not in self._on_demand:
+            return super().get_command(ctx, cmd_name)
+        command: click.Command = resolve(self._on_demand[cmd_name])
+        return command
 
     def get_short_help_str(self, limit: int = 45) -> str:
         return short_help(self.help or "", limit)

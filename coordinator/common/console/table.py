@@ -12,11 +12,6 @@ import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from rich.cells import cell_len
-from rich.console import Console
-from rich.table import Table
-from rich.text import Text
-
 from coordinator.common.console.output import Block, join_lines, join_sections, safe
 from coordinator.common.model.escaping import escape
 
@@ -60,7 +55,7 @@ def facts(pairs: Sequence[tuple[str, str]]) -> str:
     if not is_for_terminal():
         return _one_line_each((Column(""), Column("")), pairs)
     pairs = [(escape(name), safe(value)) for name, value in pairs]
-    name_width = max((cell_len(name) for name, _ in pairs), default=0)
+    name_width = max((_cell_len(name) for name, _ in pairs), default=0)
     value_width = max(WRAPPED_WIDTH_MIN, WIDTH - name_width - len(GAP))
     # An overlong word may be an ID or a path, so it widens its own row instead of being split.
     return join_lines(
@@ -82,21 +77,30 @@ def paragraph(text: str, first: str = "") -> str:
     return join_lines(*lines)
 
 
+def _cell_len(text: str) -> int:
+    """Return how many columns of a terminal the text fills."""
+    if text.isascii() and text.isprintable():
+        return len(text)
+    from rich.cells import cell_len
+
+    return cell_len(text)
+
+
 def _one_line_each(columns: Sequence[Column], rows: Sequence[Sequence[str]]) -> str:
     rows = [[escape(cell) for cell in row] for row in rows]  # Unlike `safe`, this escapes the newlines of a block too.
-    widths = [max((cell_len(row[index]) for row in rows), default=0) for index in range(len(columns))]
+    widths = [max((_cell_len(row[index]) for row in rows), default=0) for index in range(len(columns))]
     lines = [GAP.join(_pad(*cell) for cell in zip(columns, row, widths, strict=True)) for row in rows]
     return join_lines(*(line.rstrip() for line in lines))
 
 
 def _longest_word(text: str) -> int:
-    return max(map(cell_len, text.split()), default=0)
+    return max(map(_cell_len, text.split()), default=0)
 
 
 def _widths(columns: Sequence[Column], rows: Sequence[Sequence[str]]) -> list[int] | None:
     """Choose column widths that split no word, or return None if there are none. rich alone would truncate."""
     cells = [[column.title, *(row[index] for row in rows)] for index, column in enumerate(columns)]
-    natural = [max(map(cell_len, column)) for column in cells]
+    natural = [max(map(_cell_len, column)) for column in cells]
     longest_word = [_longest_word(" ".join(column)) for column in cells]
     over = sum(natural) + len(GAP) * (len(columns) - 1) - WIDTH
     # Shrink the widest column first, so that a short list stays on one line beside a long sentence.
@@ -118,22 +122,31 @@ def _render(columns: Sequence[Column], rows: Sequence[Sequence[str]], widths: Se
     lines = []
     for row in rows:
         cells = list(zip(columns, row, widths, strict=True))
-        if all(cell_len(cell) <= width and cell.isprintable() for _, cell, width in cells):
+        if all(_cell_len(cell) <= width and cell.isprintable() for _, cell, width in cells):
             # rich lays out about a thousand rows per second, and a cluster may have 65,536 shards.
             lines.append(GAP.join(_pad(*cell) for cell in cells))
-            continue
-        grid, output = Table.grid(), io.StringIO()
-        for column, _, width in cells:
-            grid.add_column(width=width, justify="right" if column.right else "left", overflow="fold")
-            grid.add_column(width=len(GAP))
-        grid.add_row(*(Text(text) for cell in row for text in (cell, "")))  # Text disables markup in user data.
-        Console(file=output, width=sum(widths) + len(GAP) * len(widths), force_terminal=False).print(grid)
-        lines += output.getvalue().splitlines()
+        else:
+            lines += _wrap_row(columns, row, widths)
     return join_lines(*(line.rstrip() for line in lines))
 
 
+def _wrap_row(columns: Sequence[Column], row: Sequence[str], widths: Sequence[int]) -> list[str]:
+    from rich.console import Console
+    from rich.table import Table
+    from rich.text import Text
+
+    grid = Table.grid()
+    for column, width in zip(columns, widths, strict=True):
+        grid.add_column(width=width, justify="right" if column.right else "left", overflow="fold")
+        grid.add_column(width=len(GAP))
+    grid.add_row(*(Text(text) for cell in row for text in (cell, "")))  # Text disables markup in user data.
+    output = io.StringIO()
+    Console(file=output, width=sum(widths) + len(GAP) * len(widths), force_terminal=False).print(grid)
+    return output.getvalue().splitlines()
+
+
 def _pad(column: Column, cell: str, width: int) -> str:
-    padding = " " * (width - cell_len(cell))
+    padding = " " * (width - _cell_len(cell))
     return padding + cell if column.right else cell + padding
 
 

@@ -9,7 +9,7 @@ Use `Literal` or an enum for choices, a dataclass for a nested table and a tuple
 A field with `repr=False` is a secret: errors never show its value. For any other rule, give the class a method
 `check(self, report: Report, path: KeyPath) -> None`.
 
-`coordinator.common.config.reader` turns these annotations into pydantic validators. They are plain data so that code
+`coordinator.common.config.values` turns these annotations into pydantic validators. They are plain data so that code
 which only uses settings does not pay for importing pydantic.
 """
 

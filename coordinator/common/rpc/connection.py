@@ -7,6 +7,7 @@ namespace without importing `coordinator.client`, which imports every feature.
 from __future__ import annotations
 
 import random
+import threading
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from copy import copy
@@ -20,8 +21,8 @@ from coordinator.common.rpc.loop_thread import LoopThread
 from coordinator.common.rpc.masters import Masters
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLinks
-from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import Credentials
+from coordinator.common.tls.identity import Role
 
 
 class Connection:
@@ -45,6 +46,8 @@ class Connection:
         self.thread = LoopThread("cluster-client", self.close)
         """Runs the calls of blocking namespaces. It starts with the first one."""
         self._shared: dict[object, Any] = {}
+        self._sharing = threading.RLock()
+        """Several threads may use a blocking client's namespace for the first time at once."""
         self._closers: list[Callable[[], Awaitable[None]]] = [
             self.masters.close,
             self.workers.close,
@@ -58,8 +61,9 @@ class Connection:
 
     def shared[T](self, create: Callable[[Connection], T]) -> T:
         """Return the object that `create(connection)` builds, creating it on first use."""
-        if create not in self._shared:
-            self._shared[create] = create(self)
+        with self._sharing:
+            if create not in self._shared:
+                self._shared[create] = create(self)
         result: T = self._shared[create]
         return result
 

@@ -15,12 +15,16 @@ import socket
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+from coordinator.common.config.client import check_whole_file, load_client_config
+from coordinator.common.config.document import CONFIG_NAME
 from coordinator.common.config.environment import CONFIG_VARIABLE, defines_masters
-from coordinator.common.config.loader import CONFIG_NAME, load
-from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.tls.credentials import Credentials, client_credentials, load_credentials
+
+if TYPE_CHECKING:
+    from coordinator.common.config.settings import ClusterConfig
 
 QUICKSTART_ADDRESSES = ("127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103")
 CERTIFICATES_VARIABLE = "CLUSTER_CERTIFICATES"
@@ -57,7 +61,9 @@ class ClusterLocator:
         return quickstart if _is_running(quickstart) else local
 
     def load_config(self, *, offline: bool = False) -> ClusterConfig | None:
-        """Load the configuration from the file of `find_config` or from the environment, if there is one."""
+        """Load the whole configuration from the file of `find_config` or from the environment, if there is one."""
+        from coordinator.common.config.loader import load  # Most commands need only `ClientConfig`.
+
         path = self.find_config(offline=offline)
         return load(path) if path is not None or defines_masters() else None
 
@@ -85,7 +91,7 @@ class ClusterLocator:
         path = self.find_config()
         if path is None and not defines_masters():
             return QUICKSTART_ADDRESSES, "the quickstart's ports, because no configuration was found"
-        config = load(path)
+        config = load_client_config(path)
         if not config.masters:
             raise ConfigError([f"{path}: no masters configured; add a [masters.ID] table"])
         return tuple(master.grpc_address for master in config.masters), str(path or "the environment")
@@ -93,8 +99,9 @@ class ClusterLocator:
     def credentials(self) -> Credentials | None:
         """Load the client's credentials. Return None for a plaintext cluster."""
         directory = self.find_certificates()
-        if not (directory is not None and self.addresses) and (config := self.load_config()):
+        if not (directory is not None and self.addresses) and self._is_configured():
             path = self.find_config()
+            config = load_client_config(path)
             if directory is None and path is not None and _lacks_certificates(path):
                 # More often than a new cluster, this is the wrong file, such as the checkout's example.
                 problem = (
@@ -114,6 +121,9 @@ class ClusterLocator:
             )
         return load_credentials(directory, self.identity_name)
 
+    def _is_configured(self) -> bool:
+        return defines_masters() or self.find_config() is not None
+
 
 def state_directory() -> Path:
     """Return the default directory for clusters and workers started on this machine."""
@@ -131,12 +141,16 @@ def _explicit_path(argument: StrPath | None, variable: str) -> Path | None:
 
 
 def _lacks_certificates(config_path: Path) -> bool:
-    security = load(config_path).security
-    return security.mode != "plaintext" and not os.path.exists(security.directory)
+    security = load_client_config(config_path).security
+    if security.mode == "plaintext" or os.path.exists(security.directory):
+        return False
+    # A mistake in the file must not send an operator's commands to the quickstart.
+    check_whole_file(config_path)
+    return True
 
 
 def _is_running(config_path: Path) -> bool:
-    for master in load(config_path).masters:
+    for master in load_client_config(config_path).masters:
         host, _, port = master.grpc_address.rpartition(":")
         with suppress(OSError), socket.create_connection((host.strip("[]"), int(port)), PROBE_TIMEOUT_S):
             return True

@@ -10,20 +10,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import grpc
 from grpc import aio
 
-from coordinator.api.v1 import (
-    dispatch_pb2_grpc,
-    launch_pb2_grpc,
-    quota_pb2_grpc,
-    schedule_pb2_grpc,
-    state_pb2,
-    state_pb2_grpc,
-    task_pb2_grpc,
-)
+from coordinator.api.v1 import state_pb2, state_pb2_grpc
 from coordinator.common.model.errors import Unreachable
 from coordinator.common.rpc.channels import FAILED_IDLE_S, channel_options, is_connected, release_closed_channels
 from coordinator.common.rpc.detours import Detours
@@ -31,8 +24,11 @@ from coordinator.common.rpc.forks import check_not_forked
 from coordinator.common.rpc.state.pipeline import Pipeline
 from coordinator.common.rpc.state.types import Message
 from coordinator.common.runtime.background import BackgroundTasks
-from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import Credentials, open_channel
+from coordinator.common.tls.identity import Role
+
+if TYPE_CHECKING:
+    from coordinator.api.v1 import dispatch_pb2_grpc, launch_pb2_grpc, quota_pb2_grpc, schedule_pb2_grpc, task_pb2_grpc
 
 CONNECT_TIMEOUT_S = 1.5
 DOUBT_S = 0.25
@@ -52,7 +48,7 @@ class InProcessWorker(NamedTuple):
     """Submits `(operation, timeout_s, shard_id, epoch)` and returns a future for the response, like `Pipeline.ask`."""
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(eq=False)
 class WorkerLink:
     """The connection to one worker."""
 
@@ -61,11 +57,8 @@ class WorkerLink:
     state: state_pb2_grpc.StateServiceAsyncStub
     pipeline: Pipeline
     """Carries state operations."""
-    launches: launch_pb2_grpc.LaunchServiceAsyncStub
-    tasks: task_pb2_grpc.TaskServiceAsyncStub
-    dispatch: dispatch_pb2_grpc.DispatchServiceAsyncStub
-    quotas: quota_pb2_grpc.QuotaServiceAsyncStub
-    schedules: schedule_pb2_grpc.ScheduleServiceAsyncStub
+    direct: aio.Channel
+    """What carries the calls of tasks and quotas: the result of `WorkerLinks.reroute`."""
     used_at_s: float
     local: InProcessWorker | None = None
     answered_at_s: float = float("-inf")
@@ -74,6 +67,43 @@ class WorkerLink:
     """The number of open-ended streams, which keep the connection from being closed as idle."""
     is_bypassed: bool = False
     """Whether this connection stopped responding and was replaced by one relayed through another worker."""
+
+    # Each stub is imported on first use, so that a program loads only the messages of the services that it calls.
+
+    @cached_property
+    def launches(self) -> launch_pb2_grpc.LaunchServiceAsyncStub:
+        """The service of cron launches."""
+        from coordinator.api.v1.launch_pb2_grpc import LaunchServiceStub
+
+        return LaunchServiceStub(self.channel)
+
+    @cached_property
+    def tasks(self) -> task_pb2_grpc.TaskServiceAsyncStub:
+        """The service of tasks."""
+        from coordinator.api.v1.task_pb2_grpc import TaskServiceStub
+
+        return TaskServiceStub(self.direct)
+
+    @cached_property
+    def dispatch(self) -> dispatch_pb2_grpc.DispatchServiceAsyncStub:
+        """The dispatcher's service."""
+        from coordinator.api.v1.dispatch_pb2_grpc import DispatchServiceStub
+
+        return DispatchServiceStub(self.direct)
+
+    @cached_property
+    def quotas(self) -> quota_pb2_grpc.QuotaServiceAsyncStub:
+        """The service of quotas."""
+        from coordinator.api.v1.quota_pb2_grpc import QuotaServiceStub
+
+        return QuotaServiceStub(self.direct)
+
+    @cached_property
+    def schedules(self) -> schedule_pb2_grpc.ScheduleServiceAsyncStub:
+        """The service of schedules."""
+        from coordinator.api.v1.schedule_pb2_grpc import ScheduleServiceStub
+
+        return ScheduleServiceStub(self.channel)
 
     def ask(self, request: Message, timeout_s: float, shard_id: int, epoch: int) -> Any:
         """Start one attempt and return a cancellable awaitable. `epoch` is the shard's latest known epoch.
@@ -228,17 +258,7 @@ class WorkerLinks:
             local = self.local if self.local and self.local.address == address else None
             direct = self.reroute(address, channel)
             link = self._links[address] = WorkerLink(
-                address,
-                channel,
-                stub,
-                Pipeline(address, stub.Pipeline),
-                launch_pb2_grpc.LaunchServiceStub(channel),
-                task_pb2_grpc.TaskServiceStub(direct),
-                dispatch_pb2_grpc.DispatchServiceStub(direct),
-                quota_pb2_grpc.QuotaServiceStub(direct),
-                schedule_pb2_grpc.ScheduleServiceStub(channel),
-                now_s,
-                local,
+                address, channel, stub, Pipeline(address, stub.Pipeline), direct=direct, used_at_s=now_s, local=local
             )
             self._close_idle(now_s)
             self._schedule_sweep()

@@ -7,8 +7,6 @@ This imports only the standard library, because `tools/node-join` uses it before
 import os
 import sys
 
-from coordinator.common.runtime.procfs import overwrite_in_proc
-
 JOIN_TOKEN_VARIABLE = "CLUSTER_JOIN_TOKEN"
 JOIN_TOKEN_PREFIX = "fleetjoin_"
 
@@ -31,6 +29,8 @@ def _erase(token: str) -> None:
         if token in value:
             os.environ[name] = value.replace(token, "x" * len(token))
     if sys.platform == "linux":
+        from coordinator.common.runtime.procfs import overwrite_in_proc  # Every command would import ctypes.
+
         secret = os.fsencode(token)
         overwrite_in_proc("cmdline", secret, b"x" * len(secret))
         overwrite_in_proc("environ", secret, b"x" * len(secret))

@@ -10,12 +10,15 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 from dataclasses import replace
+from typing import TYPE_CHECKING
 from urllib.parse import parse_qs, urlencode
 
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
-from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model.errors import Forbidden, InvalidRequest
 from coordinator.common.model.options import check_id
+
+if TYPE_CHECKING:
+    from coordinator.common.config.settings import WorkerSettings
 
 URI_PREFIX = "urn:coordinator:terms?"
 URI_BYTES_MAX = 4_096
@@ -103,7 +106,8 @@ def adopt_constraints(settings: WorkerSettings, constraints: WorkerConstraints) 
 
     Raises Forbidden if it asks for another pool, or if a setting differs from both its default and the constraints.
     """
-    fixed, unset = with_constraints(settings, constraints), WorkerSettings()
+    fixed = with_constraints(settings, constraints)
+    unset = type(settings)()
     for name in ("stateless", "dedicated", "weight", "zone", "labels"):
         if getattr(settings, name) != getattr(unset, name):
             require_value(settings.id, name, getattr(settings, name), getattr(fixed, name))

@@ -14,11 +14,9 @@ from coordinator.common.console.table import paragraph
 from coordinator.common.console.times import MOMENT
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.common.rpc.admin import AdminClient
-from coordinator.features.cron.cli.apply import apply
 from coordinator.features.cron.cli.backfill import backfill
 from coordinator.features.cron.cli.completion import JOB
 from coordinator.features.cron.cli.formatting import OPEN, job_text, jobs_text, launches_table
-from coordinator.features.cron.cli.importing import import_jobs
 from coordinator.features.cron.cli.logs import logs
 from coordinator.features.cron.client import CronClient
 
@@ -28,7 +26,13 @@ LAUNCHES_MAX = 10_000
 """The most launches that a master returns per request. This normally exceeds a job's whole history."""
 
 
-@click.group(cls=Group)
+@click.group(
+    cls=Group,
+    on_demand={
+        "apply": "coordinator.features.cron.cli.apply:apply",
+        "import": "coordinator.features.cron.cli.importing:import_jobs",
+    },
+)
 def cron() -> None:
     """Manage cron jobs and inspect their launches."""
 
@@ -79,9 +83,7 @@ def show_job(session: Session, job: str, next_count: int) -> None:
     session.show(view, lambda: join_sections(job_text(view, response.cron_paused), *tables))
 
 
-cron.add_command(apply)
 cron.add_command(backfill)
-cron.add_command(import_jobs)
 cron.add_command(logs)
 
 

@@ -15,6 +15,7 @@ from coordinator.client import connect, load_credentials
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.model.errors import ConfigError, Unreachable
 from coordinator.common.rpc.locator import CERTIFICATES_VARIABLE, ClusterLocator, quickstart_config
+from tests.support.waiting import WAIT_S
 
 LOCAL = Path("cluster.toml")
 
@@ -83,6 +84,37 @@ def test_quickstart_does_not_capture_another_clusters_commands() -> None:
     assert ClusterLocator().find_config() == LOCAL
 
 
+def test_a_client_reads_only_its_own_sections(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An option of a newer release does not stop a client, and variables override the options that it reads."""
+    write_config(LOCAL)
+    LOCAL.write_text(LOCAL.read_text() + '[security]\nmode = "plaintext"\n[cluster]\nnew = 1\n[future]\nnew = 2\n')
+    assert ClusterLocator().credentials() is None
+    assert ClusterLocator().masters()[0] == ("127.0.0.1:1",)
+    monkeypatch.setenv("CLUSTER__MASTERS__M1__GRPC_ADDRESS", "127.0.0.1:9")
+    assert ClusterLocator().masters()[0] == ("127.0.0.1:9",)
+
+
+@pytest.mark.usefixtures("quickstart")
+@pytest.mark.parametrize(
+    ("old", "new", "problem"),
+    [
+        ("[masters.", "[mastres.", "mastres is not a known section; did you mean masters"),
+        ("[security]", "[securty]", "securty is not a known section; did you mean security"),
+        ("mode", "mod", "security.mod is not a known key; did you mean mode"),
+        ('"plaintext"', '"plain"', 'is not known; use "mtls" or "plaintext"'),
+        ('"127.0.0.1:1"', "7101", "must be a quoted string, but is a number"),
+        ("127.0.0.1:1", "192.0.2.1:1", "gives full access to anyone on the network"),
+    ],
+)
+def test_a_mistake_in_a_clients_options_is_explained(old: str, new: str, problem: str) -> None:
+    """The error names the mistake, and the running quickstart is not used instead."""
+    write_config(LOCAL)
+    text = LOCAL.read_text() + '[security]\nmode = "plaintext"\n'
+    LOCAL.write_text(text.replace(old, new))
+    with pytest.raises(ConfigError, match=problem):
+        ClusterLocator().masters()
+
+
 def test_no_cluster() -> None:
     """The error says how to select a cluster."""
     with pytest.raises(ConfigError, match=CONFIG_VARIABLE):
@@ -94,3 +126,17 @@ def test_client_imports_no_controllers() -> None:
     code = "import sys, coordinator.features.cron.client; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert not {"coordinator.core.control", "coordinator.server", "coordinator.features.cron.scheduler"} & set(modules)
+
+
+def test_an_unfinished_iteration_does_not_hold_up_the_exit():
+    """Python finalizes a global iterator after it has stopped the loop's thread."""
+    program = """
+from coordinator.common.rpc.loop_thread import LoopThread
+async def endless():
+    while True:
+        yield 1
+import sys
+sys.numbers = LoopThread("test", None).iterate(endless())
+next(sys.numbers)
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=WAIT_S)

@@ -17,8 +17,8 @@ from typing import NamedTuple
 import psutil
 
 import coordinator
+from coordinator.common.config.document import CONFIG_NAME, resolve_path
 from coordinator.common.config.environment import CONFIG_VARIABLE
-from coordinator.common.config.loader import CONFIG_NAME, resolve_path
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.config.text_files import read_text
 from coordinator.common.config.toml import parse_toml

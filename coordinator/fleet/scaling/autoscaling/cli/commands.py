@@ -12,7 +12,6 @@ from coordinator.common.console.formatting import NOTHING, age, ahead, local_tim
 from coordinator.common.console.output import join_lines, join_sections
 from coordinator.common.console.session import Group, Session, now_unix_ms, pass_session
 from coordinator.common.console.table import facts, paragraph
-from coordinator.fleet.scaling.autoscaling.cli.simulate import simulate
 from coordinator.fleet.scaling.autoscaling.client import ScalingClient
 from coordinator.fleet.scaling.autoscaling.model import DECISIONS_KEPT, Decision
 from coordinator.fleet.scaling.provisioning.cli.commands import list_instances, replace_instance, roll
@@ -20,7 +19,11 @@ from coordinator.fleet.scaling.provisioning.cli.commands import list_instances, 
 NO_POOLS = "No pool is autoscaled. Add a [scaling.pools.NAME] table to cluster.toml and run `clusterctl config apply`."
 
 
-@click.group(cls=Group, commands=[simulate, list_instances, roll, replace_instance])
+@click.group(
+    cls=Group,
+    commands=[list_instances, roll, replace_instance],
+    on_demand={"simulate": "coordinator.fleet.scaling.autoscaling.cli.simulate:simulate"},
+)
 def scale() -> None:
     """Control the autoscaling of pools, and roll or replace instances."""
 

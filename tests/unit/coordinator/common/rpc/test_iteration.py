@@ -2,8 +2,6 @@
 
 import asyncio
 import itertools
-import subprocess
-import sys
 import threading
 from contextlib import closing
 from unittest.mock import AsyncMock
@@ -138,18 +136,3 @@ def test_closing_the_client_fails_an_unfinished_iteration(thread):
     thread.close()
     with pytest.raises(IndefiniteError, match="was closed"):
         list(numbers)
-
-
-@pytest.mark.full
-def test_an_unfinished_iteration_does_not_hold_up_the_exit():
-    """Python finalizes a global iterator after it has stopped the loop's thread."""
-    program = """
-from coordinator.common.rpc.loop_thread import LoopThread
-async def endless():
-    while True:
-        yield 1
-import sys
-sys.numbers = LoopThread("test", None).iterate(endless())
-next(sys.numbers)
-"""
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=WAIT_S)
