@@ -560,7 +560,9 @@ class AppTester:
 
     def _start_attempt(self, held: Held) -> ExecutorAttempt:
         self._errors.pop(held.assignment.task_id, None)
-        return ExecutorAttempt(held, self._services)
+        attempt = ExecutorAttempt(held, self._services)
+        attempt.start()
+        return attempt
 
     def _connect(self, attempt: ExecutorAttempt) -> Transport:
         return Transport(attempt, self._cluster, self)

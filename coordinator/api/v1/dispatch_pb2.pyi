@@ -800,6 +800,7 @@ class AttemptResult(_message.Message):
     CRASH_GROUP_FIELD_NUMBER: _builtins.int
     PROVIDER_FAULT_FIELD_NUMBER: _builtins.int
     UNSET_FIELDS_FIELD_NUMBER: _builtins.int
+    MAY_LACK_STEPS_FIELD_NUMBER: _builtins.int
     outcome: _task_pb2.AttemptOutcome.ValueType
     """How it ended."""
     result: _builtins.str
@@ -830,6 +831,8 @@ class AttemptResult(_message.Message):
     """The part of `error` that names a model's provider and its fault, if any. It quotes no prompt."""
     unset_fields: _builtins.str
     """See TaskInfo. Empty below cluster version 3."""
+    may_lack_steps: _builtins.bool
+    """A turn's handler has crashed or hung, so `starting_steps` may have missed its last ones. From cluster version 3."""
     @_builtins.property
     def wait(self) -> _task_pb2.WakeCondition:
         """Set with SUSPENDED."""
@@ -863,10 +866,11 @@ class AttemptResult(_message.Message):
         crash_group: _journal_pb2.CrashGroup | None = ...,
         provider_fault: _builtins.str = ...,
         unset_fields: _builtins.str = ...,
+        may_lack_steps: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["crash_group", b"crash_group", "difference", b"difference", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_renews_unix_ms", b"budget_renews_unix_ms", "crash_group", b"crash_group", "difference", b"difference", "error", b"error", "error_code", b"error_code", "finish_reason", b"finish_reason", "is_child_late", b"is_child_late", "is_final", b"is_final", "isolate", b"isolate", "outcome", b"outcome", "provider_fault", b"provider_fault", "resident", b"resident", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "throttle", b"throttle", "unset_fields", b"unset_fields", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget_renews_unix_ms", b"budget_renews_unix_ms", "crash_group", b"crash_group", "difference", b"difference", "error", b"error", "error_code", b"error_code", "finish_reason", b"finish_reason", "is_child_late", b"is_child_late", "is_final", b"is_final", "isolate", b"isolate", "may_lack_steps", b"may_lack_steps", "outcome", b"outcome", "provider_fault", b"provider_fault", "resident", b"resident", "result", b"result", "retry_after_s", b"retry_after_s", "steps_aside", b"steps_aside", "throttle", b"throttle", "unset_fields", b"unset_fields", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1444,6 +1448,7 @@ class TaskAssignment(_message.Message):
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     UNSET_FIELDS_FIELD_NUMBER: _builtins.int
     CURRENT_CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task."""
     attempt: _builtins.int
@@ -1526,6 +1531,12 @@ class TaskAssignment(_message.Message):
     def accepted_differences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Task.pending_differences, if they were accepted for the version of the app that gets this attempt."""
 
+    @_builtins.property
+    def history(self) -> _thread_pb2.ThreadPage:
+        """The whole history of `thread` as it was when this message was sent, if it is short and handlers with this name begin
+        by reading it. From cluster version 3.
+        """
+
     def __init__(
         self,
         *,
@@ -1565,10 +1576,11 @@ class TaskAssignment(_message.Message):
         cluster_version: _builtins.int = ...,
         unset_fields: _builtins.str = ...,
         current_cluster_version: _builtins.int = ...,
+        history: _thread_pb2.ThreadPage | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["crash_group", b"crash_group", "notice", b"notice"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["crash_group", b"crash_group", "history", b"history", "notice", b"notice"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempt", b"attempt", "claimed_unix_ms", b"claimed_unix_ms", "cluster_version", b"cluster_version", "crash_group", b"crash_group", "current_cluster_version", b"current_cluster_version", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "is_additional", b"is_additional", "is_listener", b"is_listener", "is_released", b"is_released", "isolate", b"isolate", "journal", b"journal", "log_bytes", b"log_bytes", "may_be_full", b"may_be_full", "name", b"name", "notice", b"notice", "outputs", b"outputs", "pauses", b"pauses", "pool", b"pool", "priority", b"priority", "resident_attempt_id", b"resident_attempt_id", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unset_fields", b"unset_fields", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_differences", b"accepted_differences", "arguments", b"arguments", "attempt", b"attempt", "claimed_unix_ms", b"claimed_unix_ms", "cluster_version", b"cluster_version", "crash_group", b"crash_group", "current_cluster_version", b"current_cluster_version", "deadline_unix_ms", b"deadline_unix_ms", "generation", b"generation", "grant", b"grant", "history", b"history", "is_additional", b"is_additional", "is_listener", b"is_listener", "is_released", b"is_released", "isolate", b"isolate", "journal", b"journal", "log_bytes", b"log_bytes", "may_be_full", b"may_be_full", "name", b"name", "notice", b"notice", "outputs", b"outputs", "pauses", b"pauses", "pool", b"pool", "priority", b"priority", "resident_attempt_id", b"resident_attempt_id", "resident_memory_mb", b"resident_memory_mb", "restarts", b"restarts", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "thread", b"thread", "thread_position", b"thread_position", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "unset_fields", b"unset_fields", "user", b"user", "user_key", b"user_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1657,15 +1657,25 @@ class SubmitTasksRequest(_message.Message):
     IS_ROUTED_FIELD_NUMBER: _builtins.int
     INSTANCE_ID_FIELD_NUMBER: _builtins.int
     MAY_DEFER_FIELD_NUMBER: _builtins.int
+    STREAM_KEY_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
     is_routed: _builtins.bool
     """See TaskService."""
     instance_id: _builtins.str
     """The gateway that sends them, whose submission quota applies. With TLS, the certificate's id is used instead."""
     may_defer: _builtins.bool
     """With `is_routed`: defer the tasks whose arguments take long to validate, and their users' later ones."""
+    stream_key: _builtins.bytes
+    """With `is_routed`: FollowTasksResponse.stream_key of the caller's stream to this worker, to which `subscription` is
+    added. From cluster version 3.
+    """
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskSubmission]:
         """At most 1,000."""
+
+    @_builtins.property
+    def subscription(self) -> Global___TaskSubscription:
+        """Follows the first task if its outcome has an id, with that task's credential. Set only `number` and `after`."""
 
     def __init__(
         self,
@@ -1674,10 +1684,12 @@ class SubmitTasksRequest(_message.Message):
         is_routed: _builtins.bool = ...,
         instance_id: _builtins.str = ...,
         may_defer: _builtins.bool = ...,
+        stream_key: _builtins.bytes = ...,
+        subscription: Global___TaskSubscription | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["subscription", b"subscription"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance_id", b"instance_id", "is_routed", b"is_routed", "may_defer", b"may_defer", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance_id", b"instance_id", "is_routed", b"is_routed", "may_defer", b"may_defer", "stream_key", b"stream_key", "subscription", b"subscription", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2250,6 +2262,9 @@ class FollowTasksResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     UPDATES_FIELD_NUMBER: _builtins.int
+    STREAM_KEY_FIELD_NUMBER: _builtins.int
+    stream_key: _builtins.bytes
+    """A secret that names this stream in a SubmitTasksRequest. It is sent once, from cluster version 3."""
     @_builtins.property
     def updates(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskUpdate]:
         """At most one for each subscription."""
@@ -2258,10 +2273,11 @@ class FollowTasksResponse(_message.Message):
         self,
         *,
         updates: _abc.Iterable[Global___TaskUpdate] | None = ...,
+        stream_key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["updates", b"updates"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["stream_key", b"stream_key", "updates", b"updates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -29,6 +29,10 @@ class AsyncThreadsClient(Namespace):
     def _calls(self, user: str) -> ThreadCalls:
         return ThreadCalls(self._connection.shared(open_router), user, retries_when_busy=True)
 
+    def _calls_for_turn(self, user: str) -> ThreadCalls:
+        router = self._connection.shared(open_router).following(wants_output=None)
+        return ThreadCalls(router, user, retries_when_busy=True)
+
     async def post[Returned = Any](
         self,
         task: TaskFunction[Returned] | str,
@@ -69,7 +73,8 @@ class AsyncThreadsClient(Namespace):
             print(await turn.result())
             ```
         """
-        calls, decode = self._calls(user), result_decoder(task)
+        calls = self._calls_for_turn(user)
+        decode = result_decoder(task)
         options = TaskSubmission(on_busy=parse_on_busy(on_busy))
         outcome = await calls.post(
             task_name(task),
@@ -109,7 +114,7 @@ class AsyncThreadsClient(Namespace):
             Refused: As for `rewind`.
             InvalidArguments: You have left out an argument of the earlier turn, and its record has expired.
         """
-        calls = self._calls(user)
+        calls = self._calls_for_turn(user)
         outcome = await calls.regenerate(task_name(task), thread, new_rewind(position, seen), arguments=arguments)
         return AsyncTaskHandle(calls.router, outcome.id, outcome.is_duplicate, result_decoder(task))
 

@@ -26,6 +26,8 @@ ATTACHMENT_BYTES_MAX = 20 << 20
 """All those of one message."""
 OPEN_TURNS_MAX = 100
 PAGE_EVENTS_DEFAULT, PAGE_EVENTS_MAX = 100, 1_000
+EFFECTS_VERSION_MIN = 3
+"""The first cluster version at which tasks' rows and threads' events list effects."""
 TITLE_CHARS = 80
 """Of a title that comes from a message."""
 TITLE_CHARS_MAX = 200

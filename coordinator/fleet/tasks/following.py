@@ -8,7 +8,14 @@ from collections import deque
 from contextlib import suppress
 from typing import Any
 
-from coordinator.api.v1.task_pb2 import FollowTasksRequest, TaskCredential, TaskSubscription, TaskUpdate
+from coordinator.api.v1.task_pb2 import (
+    FollowTasksRequest,
+    FollowTasksResponse,
+    SubmitTasksRequest,
+    TaskCredential,
+    TaskSubscription,
+    TaskUpdate,
+)
 from coordinator.common.model.errors import CoordinatorError, NotPrimary, Overloaded, Unreachable
 from coordinator.common.rpc.errors import client_closed, error_of_detail, translate_rpc_errors
 from coordinator.common.rpc.state.calls import StateCalls
@@ -25,6 +32,8 @@ UNREAD_BYTES_MAX = 2 << 20
 
 A reader that is further behind is unsubscribed. It continues from stored output when it has caught up.
 """
+UNTAKEN_S_MAX = 1.0
+"""How long the subscription that came with a turn waits for its reader. A later reader subscribes by itself."""
 
 
 class Subscription:
@@ -89,6 +98,64 @@ class Subscription:
         return update
 
 
+class EarlySubscription:
+    """The subscription that travels with a turn's submission, until the turn's reader takes it.
+
+    `wants_output` says whether that reader streams. With None, it is expected to do as the stream's last reader did.
+    """
+
+    def __init__(self, *, wants_output: bool | None, unread_bytes_max: int) -> None:
+        self._wants_output = wants_output
+        self._unread_bytes_max = unread_bytes_max
+        self._subscription: Subscription | None = None
+        self._has_output = False
+        self._task_id = ""
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add_to(self, request: SubmitTasksRequest, stream: FollowStream | None, key_hash: int) -> None:
+        """Put it into a request, in place of that of an earlier try, if the owner's stream accepts that."""
+        self.close()
+        request.ClearField("stream_key")
+        request.ClearField("subscription")
+        if stream is None or not stream.key:
+            return
+        self._subscription = stream.register(key_hash, self._unread_bytes_max)
+        self._has_output = stream.was_output_wanted if self._wants_output is None else self._wants_output
+        request.stream_key = stream.key
+        request.subscription.number = self._subscription.number
+        if self._has_output:
+            request.subscription.after.SetInParent()
+
+    def keep_for(self, task_id: str) -> None:
+        """Wait for the reader of the task that has been accepted."""
+        if self._subscription:
+            self._task_id = task_id
+            self._timer = asyncio.get_running_loop().call_later(UNTAKEN_S_MAX, self.close)
+
+    def take(self, wanted: TaskSubscription) -> Subscription | None:
+        """Hand the subscription over, if it is the one that a reader wants."""
+        subscription = self._subscription
+        if subscription is None or not self._task_id or wanted.id != self._task_id:
+            return None
+        is_from_start = not wanted.after.ByteSize()
+        if wanted.HasField("after") != self._has_output or not is_from_start:
+            self.close()
+            return None
+        self._subscription = None
+        self.close()
+        return subscription
+
+    def close(self) -> None:
+        """End the subscription, unless it has been taken. Idempotent."""
+        self._task_id = ""
+        if self._timer:
+            self._timer.cancel()
+            self._timer = None
+        if self._subscription:
+            self._subscription.close()
+            self._subscription = None
+
+
 class FollowStream:
     """One FollowTasks call. It ends, and fails its subscriptions, on any error or when it has been idle."""
 
@@ -96,6 +163,10 @@ class FollowStream:
         self.link = link
         self.subscriptions: dict[int, Subscription] = {}
         self.is_open = True
+        self.key = b""
+        """What names the stream in a submission, once the owner has sent that."""
+        self.was_output_wanted = False
+        """Whether the latest reader that had to subscribe by itself wanted a task's output."""
         self._calls = calls
         self._numbers = itertools.count(1)
         self._requests: deque[FollowTasksRequest] = deque()
@@ -105,9 +176,17 @@ class FollowStream:
         self, wanted: TaskSubscription, key_hash: int, *, credential: TaskCredential | None, unread_bytes_max: int
     ) -> Subscription:
         """Ask for a task's final record and perhaps its output, or for a thread's events."""
-        sent = self.request().subscriptions.add(number=(number := next(self._numbers)), credential=credential)
+        subscription = self.register(key_hash, unread_bytes_max)
+        sent = self.request().subscriptions.add(number=subscription.number, credential=credential)
         sent.MergeFrom(wanted)
-        subscription = self.subscriptions[number] = Subscription(self, number, key_hash, unread_bytes_max)
+        if wanted.id:
+            self.was_output_wanted = wanted.HasField("after")
+        return subscription
+
+    def register(self, key_hash: int, unread_bytes_max: int) -> Subscription:
+        """Return a new subscription, of which the owner does not know yet."""
+        subscription = Subscription(self, next(self._numbers), key_hash, unread_bytes_max)
+        self.subscriptions[subscription.number] = subscription
         return subscription
 
     def request(self) -> FollowTasksRequest:
@@ -152,10 +231,18 @@ class FollowStream:
 
     async def _read(self, call: Any) -> None:
         with translate_rpc_errors(self.link.address):
-            async for response in call:
-                for update in response.updates:
-                    if subscription := self.subscriptions.get(update.number):
-                        subscription.add(update)
+            if hasattr(call, "deliver"):  # A call between workers saves a pass through the loop for each response.
+                await call.deliver(self._on_response)
+            else:
+                async for response in call:
+                    self._on_response(response)
+
+    def _on_response(self, response: FollowTasksResponse) -> None:
+        self.key = self.key or response.stream_key
+        for update in response.updates:
+            subscription = self.subscriptions.get(update.number)
+            if subscription:
+                subscription.add(update)
 
     async def _watch(self) -> None:
         """Fail the subscriptions whose shard has a new primary. Return once the stream is unused or bypassed."""

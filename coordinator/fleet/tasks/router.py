@@ -8,6 +8,7 @@ validate. The router then resends it, and that user's later submissions, in a se
 
 An interactive turn may wait for admission at its owner. Only the later messages of its thread share its queue.
 While an owner refuses turns, the router refuses most of them itself (turn_gate.py).
+A turn that is submitted through `following` carries its subscription, so the owner gets both in one call.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ from coordinator.common.tls import attribution
 from coordinator.features.blobs.reference import split_reference
 from coordinator.features.blobs.remote import RemoteBlobs
 from coordinator.fleet.tasks import catalog_cache, history, model
-from coordinator.fleet.tasks.following import UNREAD_BYTES_MAX, FollowStream, Subscription
+from coordinator.fleet.tasks.following import UNREAD_BYTES_MAX, EarlySubscription, FollowStream, Subscription
 from coordinator.fleet.tasks.questions import answer_to, asking_task_id
 from coordinator.fleet.tasks.throttle import TurnKind
 from coordinator.fleet.tasks.turn_gate import Hold, Passage, TurnGate
@@ -109,6 +110,7 @@ class _Unsent:
     future: asyncio.Future[Submitted]
     ends_s: float
     """When its deadline passes, on the event loop's clock."""
+    early_subscription: EarlySubscription | None = None
     may_be_applied: bool = False
     is_answered: bool = False
 
@@ -140,6 +142,8 @@ class TaskRouter:
         self._is_throttled = True
         self._passage: Passage | None = None
         """In a view from `permit_turn`, the passage that the next turn uses."""
+        self._early_subscription: EarlySubscription | None = None
+        """In a view from `following`, the subscription that goes with its turn."""
         self._pending: set[asyncio.Future[Any]] = set()
         self._background = BackgroundTasks()
         self._gate = TurnGate(self._report_refusals, self._background)
@@ -171,6 +175,18 @@ class TaskRouter:
     def unthrottled(self) -> Self:
         """Return a view whose turns always reach their owner, because they may be repeats or answers."""
         return self._view(_is_throttled=False)
+
+    def following(self, *, wants_output: bool | None) -> Self:
+        """Return a view for one turn, which the caller submits and then passes to `wait` or `stream`.
+
+        `wants_output` is True for `stream`, and None if the caller cannot know.
+        """
+        early = EarlySubscription(wants_output=wants_output, unread_bytes_max=self._unread_bytes_max)
+        return self._view(_early_subscription=early)
+
+    @property
+    def _unread_bytes_max(self) -> int:
+        return METERED_UNREAD_BYTES_MAX if self.meter else UNREAD_BYTES_MAX
 
     def _view(self, **changes: object) -> Self:
         view = object.__new__(type(self))  # `copy` is slow, and the gateway needs a view for each request.
@@ -252,6 +268,10 @@ class TaskRouter:
             outcome = await self._enqueue(turn, table, _current_trace_context())
         finally:
             self._gate.close(passage, outcome)
+            if self._early_subscription and isinstance(outcome, SubmitOutcome):
+                self._early_subscription.keep_for(outcome.id)
+            elif self._early_subscription:
+                self._early_subscription.close()
         if isinstance(outcome, errors.TooBusy):
             await self._gate.hold_if_early(passage, self._hold, until_s - loop.time())
         return outcome
@@ -315,6 +335,8 @@ class TaskRouter:
         unanswered.count += 1
         queue_key = unanswered.queue_key
         item = _Unsent(submission, sender, future, ends_s=future.get_loop().time() + submission.deadline_s)
+        if submission.is_interactive:
+            item.early_subscription = self._early_subscription
         self._append(queue_key, item)
         if submission.is_interactive:
             future.add_done_callback(partial(self._withdraw_if_cancelled, item))
@@ -405,10 +427,15 @@ class TaskRouter:
         )
         loop = asyncio.get_running_loop()
         until_s = loop.time() + self._timeout_s
+        first = batch[0]
+        place = key_hash(first.sender.tenant)
 
         async def attempt(link: WorkerLink, timeout_s: float) -> task_pb2.SubmitTasksResponse:
-            if batch[0].submission.is_interactive:  # The usual half of the time is too short to wait for admission.
+            if first.submission.is_interactive:  # The usual half of the time is too short to wait for admission.
                 timeout_s = max(timeout_s, until_s - loop.time())
+            if first.early_subscription:
+                stream = None if first.future.done() else self._usable_stream(link.address)
+                first.early_subscription.add_to(request, stream, place)
             for submission, item in zip(request.tasks, batch, strict=True):
                 if submission.deadline_s > 0 and not submission.delay_s:  # Time spent here, as in a failover, counts.
                     submission.deadline_s = max(0.001, round(item.ends_s - loop.time(), 2))
@@ -421,7 +448,7 @@ class TaskRouter:
                 raise
 
         large = 0 if may_defer else sum(split_reference(each.submission.arguments) is not None for each in batch)
-        place, timeout_s = key_hash(batch[0].sender.tenant), self._timeout_s + large * LARGE_TIMEOUT_S
+        timeout_s = self._timeout_s + large * LARGE_TIMEOUT_S
         try:
             response = await self.calls.call_primary(place, attempt, timeout_s, request=request)
         except CoordinatorError:
@@ -564,6 +591,9 @@ class TaskRouter:
 
     async def subscribe(self, place: int, wanted: TaskSubscription, failure: CoordinatorError | None) -> Subscription:
         """Make one attempt to subscribe at the owner of a key hash. Pass the previous attempt's error to re-route."""
+        early = self._early_subscription.take(wanted) if self._early_subscription else None
+        if early:
+            return early
         table = await self.calls.map.table(self._timeout_s)
         if failure is not None and not isinstance(failure, errors.Overloaded):
             table = await self.calls.refresh_or_keep(self.calls.clock(self._timeout_s), table)
@@ -572,8 +602,7 @@ class TaskRouter:
             raise errors.NotPrimary("the task's shard has no primary at the moment")
         stream = self._usable_stream(address) or await self._open_stream(address)
         credential = self._credential() if self._credential else None
-        unread_bytes_max = METERED_UNREAD_BYTES_MAX if self.meter else UNREAD_BYTES_MAX
-        return stream.subscribe(wanted, place, credential=credential, unread_bytes_max=unread_bytes_max)
+        return stream.subscribe(wanted, place, credential=credential, unread_bytes_max=self._unread_bytes_max)
 
     def _usable_stream(self, address: str) -> FollowStream | None:
         stream = self._streams.get(address)

@@ -1,7 +1,11 @@
 """An app that counts the requests which its handler process sends to the worker, and its Python calls."""
 
+import asyncio
+import os
 import sys
+import time
 from collections import Counter
+from pathlib import Path
 from typing import Any
 
 from tests.support.calls import CallCounter
@@ -35,6 +39,36 @@ async def turn(ctx: Context) -> dict[str, int]:
         await ctx.step("tool", tool, index)
     await ctx.state.put("turns", turns + 1)
     return dict(_requests)
+
+
+@app.task(serial="thread")
+async def reader(ctx: Context, message: str) -> dict[str, int]:
+    _requests.clear()
+    if message == "wait":
+        await asyncio.sleep(0)
+    assert ctx.thread
+    assert (await ctx.thread.history())[-1]["content"] == message
+    for name in ("search", "book", "pay"):
+        await ctx.step(name, tool, 0)
+    return dict(_requests)
+
+
+async def pay(crashes: bool) -> None:
+    if crashes:
+        os._exit(1)
+    await asyncio.Event().wait()
+
+
+@app.task(serial="thread", attempts_max=1)
+async def payer(ctx: Context, message: str) -> None:
+    """Begin a payment with the permission of the step before it. `message` is "crash", or a file to hold the loop."""
+    await ctx.step("book", tool, 0)
+    if message != "crash":
+        gate = Path(message)
+        gate.touch()  # noqa: ASYNC240
+        while gate.exists():  # noqa: ASYNC240
+            time.sleep(0.01)  # noqa: ASYNC251
+    await ctx.step("pay", pay, message == "crash")
 
 
 _calls = CallCounter(bytearray(8))

@@ -138,6 +138,42 @@ class Call:
         finally:
             self.on_message = None
 
+    async def deliver_until_declined(self, take: Callable[[Any], bool]) -> Any:
+        """Like `deliver`, but return the first message for which `take` returns False, or None once the call has ended.
+
+        Later messages wait to be read, so the caller may take its time over that one. Raises what `take` raises.
+        """
+        while self._unread:
+            message = await anext(self)
+            if not take(message):
+                return message
+        if self.is_ended:
+            return await anext(self, None)
+        declined: asyncio.Future[Any] = self.link.loop.create_future()
+
+        def on_message(message: Any) -> None:
+            failure = None
+            try:
+                if take(message):
+                    return
+            except Exception as error:
+                failure = error
+            self.on_message = None
+            if declined.done():  # The call has ended, or the reader was cancelled.
+                return
+            if failure:
+                declined.set_exception(failure)
+            else:
+                declined.set_result(message)
+
+        self._reader = declined  # The end of the call resolves it with None.
+        self.on_message = on_message
+        try:
+            message = await declined
+        finally:
+            self.on_message = None
+        return await anext(self, None) if message is None else message
+
     def _count_unread(self, size_bytes: int) -> None:
         self._unread_bytes += size_bytes
         if not self.is_ended:

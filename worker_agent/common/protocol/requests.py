@@ -22,6 +22,10 @@ Response = NewType("Response", object)
 """A result that mypy has checked against its request. Only `Request.respond` creates one."""
 
 
+HISTORY_AGE_S_MAX = 0.1
+"""The worker, and then the handler process, may each keep `Invocation.history` for this long before it is outdated."""
+
+
 class Request[R](msgspec.Struct, array_like=True, tag=True):
     """A call whose result has type R. Its fields have types that msgspec can validate."""
 
@@ -77,6 +81,8 @@ class Invocation(NamedTuple):
     """The cluster version now, which decides the forms that the attempt may store."""
     unset_fields: str = ""
     """The list of the unset fields in `arguments`, if they are the result of a pipeline's previous stage."""
+    history: str = ""
+    """The answer to a `ReadThread` for the history of `thread`, if the owner has just sent it with the assignment."""
 
     @property
     def is_strict(self) -> bool:
@@ -330,6 +336,13 @@ class Append(Request[int | None]):
 
     A replay loads them too, and their last entry drops the others.
     """
+
+    @property
+    def starting_step(self) -> str:
+        """The name of the step that is about to begin, if the request only announces that."""
+        if self.is_lazy and len(self.entries) == 1 and self.entries[0].kind == "event":
+            return self.entries[0].name
+        return ""
 
 
 class StartStep(Request[int]):

@@ -144,13 +144,14 @@ class JournalWriter:
         if self.held_count:
             self._send_output()
 
-    def announce_step(self, name: str) -> bool:
-        """Tell the worker that a step of this name is about to begin. Return False if it has been told before."""
-        if name in self._announced_steps:
-            return False
-        self._announced_steps.add(name)
-        self._call([Append([JournalEntry("event", name=name)], is_lazy=True)])
-        return True
+    def announce_step(self, name: str) -> None:
+        """Tell the worker that a step of this name is about to begin, unless it has been told before.
+
+        This needs no reply. The worker takes it even after it has stopped the attempt, until the handler has ended.
+        """
+        if name not in self._announced_steps:
+            self._announced_steps.add(name)
+            self._call([Append([JournalEntry("event", name=name)], is_lazy=True)])
 
     def report_failures(self) -> None:
         """Tell the worker which calls have failed since the last write, because the handler has raised.

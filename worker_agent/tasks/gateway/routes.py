@@ -32,6 +32,7 @@ from coordinator.common.model.errors import (
 )
 from coordinator.common.model.findings import describe_silent
 from coordinator.common.model.scope import Scope
+from coordinator.common.runtime.background import start_eagerly
 from coordinator.common.runtime.http.listener import admit_caller, hold_refusal
 from coordinator.common.tls import audit
 from coordinator.features.auth.tokens.model import Token, check_may_sign
@@ -159,6 +160,8 @@ class TaskRoutes:
         query = parse_query(request, schema.SubmitQuery)
         query.user = query.user or token.scope.user or ""
         is_streamed = EVENT_STREAM in request.headers.get("Accept", "")
+        if is_streamed or query.wait_s > 0:
+            router = router.following(wants_output=is_streamed)
         with submitting(request, token, query.user, request.match_info["name"]):
             submission = _parse_submission(request, query)
             submission.has_proxy_key = self.has_proxy_key(request)
@@ -301,7 +304,7 @@ class TaskRoutes:
                     await usage.send(response, chunk)
 
         await response.prepare(request)
-        sender = asyncio.create_task(send())
+        sender = start_eagerly(send())
         try:
             try:
                 while not await self.wait_or_release(sender, KEEPALIVE_S):

@@ -23,6 +23,7 @@ from worker_agent.tasks.owner.attempts.ahead import claim_ahead
 from worker_agent.tasks.owner.attempts.awaits import Awaits
 from worker_agent.tasks.owner.attempts.children import Children
 from worker_agent.tasks.owner.attempts.commits import Commits
+from worker_agent.tasks.owner.attempts.histories import Histories
 from worker_agent.tasks.owner.attempts.leases import Leases
 from worker_agent.tasks.owner.attempts.limits import WriteLimits
 from worker_agent.tasks.owner.attempts.permissions import Permissions
@@ -242,6 +243,7 @@ class Owner:
         permissions = Permissions(context, self.table)
         self.awaits = Awaits(context, table=self.table, inbox=self.inbox, permissions=permissions)
         self.children = Children(context, table=self.table, outbox=self.outbox, permissions=permissions)
+        histories = Histories(self.threads, context.cluster_version)
         self.leases = Leases(
             context,
             table=self.table,
@@ -251,6 +253,7 @@ class Owner:
             awaits=self.awaits,
             notices=self.notices,
             control=self.control,
+            histories=histories,
         )
         commits = Commits(
             context,
@@ -286,6 +289,7 @@ class Owner:
             outbox=self.outbox,
             messages=self.messages,
             threads=self.threads,
+            histories=histories,
             secrets=self.secrets,
             connections=self.connections,
             awaits=self.awaits,

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 
 from coordinator.api.v1.dispatch_pb2 import DispatcherFrame, InstanceFrame, InstanceHello
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.model.errors import InvalidRequest, OutcomeUnknown
 from coordinator.fleet.tasks.catalog_cache import CatalogCache
+from worker_agent.common.link.calls import Call
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.jobs import connect
@@ -76,25 +78,38 @@ class InstanceStream:
                 driver.apply(node.disconnect, instance)
 
     async def _read(self, instance: AttachedInstance, first: InstanceFrame, rest: AsyncIterator[InstanceFrame]) -> None:
-        driver = self._owners.driver
-        node = self._owners.node
         frame: InstanceFrame | None = first
-        while frame is not None and instance.wake is self._wake:
-            if instance.is_stateless:
-                await self._confine(instance, frame)
-            if instance.wake is self._wake:  # Confining may have waited for the catalog.
-                driver.apply(node.on_frame, instance, frame)
-            while instance.unsent_bytes > UNSENT_BYTES_MAX:
-                self._is_drained.clear()
-                await self._is_drained.wait()
-            frame = await anext(rest, None)
+        while frame is not None:
+            await self._until_ready(instance, frame)
+            if instance.wake is not self._wake:
+                return
+            self._apply(instance, frame)
+            if isinstance(rest, Call):  # Most frames need no waiting, and so no pass through the loop.
+                frame = await rest.deliver_until_declined(partial(self._apply_if_ready, instance))
+            else:
+                frame = await anext(rest, None)
 
-    async def _confine(self, instance: AttachedInstance, frame: InstanceFrame) -> None:
-        offered_pools = {offer.pool for offer in frame.offers}
-        if offered_pools:  # The instance may have registered them just now.
+    async def _until_ready(self, instance: AttachedInstance, frame: InstanceFrame) -> None:
+        while instance.unsent_bytes > UNSENT_BYTES_MAX:
+            self._is_drained.clear()
+            await self._is_drained.wait()
+        if instance.is_stateless and frame.offers:  # The instance may have registered their pools just now.
+            offered_pools = {offer.pool for offer in frame.offers}
             await self._catalog.get(lambda catalog: offered_pools <= set(catalog.pools))
-        weight = self._instance_weight(instance.id)
-        confine_frame(frame, instance.id, self._constraints, weight, self._owners.node.context.catalog)
+
+    def _apply_if_ready(self, instance: AttachedInstance, frame: InstanceFrame) -> bool:
+        may_wait = instance.unsent_bytes > UNSENT_BYTES_MAX or (instance.is_stateless and frame.offers)
+        if may_wait or instance.wake is not self._wake:
+            return False
+        self._apply(instance, frame)
+        return True
+
+    def _apply(self, instance: AttachedInstance, frame: InstanceFrame) -> None:
+        node = self._owners.node
+        if instance.is_stateless:
+            weight = self._instance_weight(instance.id)
+            confine_frame(frame, instance.id, self._constraints, weight, node.context.catalog)
+        self._owners.driver.apply(node.on_frame, instance, frame)
 
 
 async def _verify_address(instance: AttachedInstance, hello: InstanceHello) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import cast
@@ -31,6 +32,8 @@ RECHECK_S = 1.0
 
 It is always verified before a result is sent, so a revoked or expired token gets no result.
 """
+STREAM_KEY_VERSION = 3
+"""The first cluster version at which a submission may carry a subscription."""
 LEASE_CHECK_S = 2.0
 CONFIRM_S = 3.0
 """How long a worker without a session lease waits for a shard's replicas to confirm that it is still the primary."""
@@ -61,6 +64,10 @@ class FollowStream:
         self._due: dict[Subscriber, None] = {}
         self._refusals = FollowTasksResponse()
         self._has_news = asyncio.Event()
+        self.key = secrets.token_bytes(16)
+        """Only the peer learns it, so nobody else can add subscriptions that have the peer's rights."""
+        self._is_key_sent = False
+        self._is_closed = False
 
     async def serve(
         self, requests: AsyncIterator[FollowTasksRequest], write: Callable[[FollowTasksResponse], Awaitable[None]]
@@ -77,6 +84,7 @@ class FollowStream:
                 self._has_news.clear()
                 response = await self._collect()
                 if response.updates:
+                    self._add_key(response)
                     await write(response)
                 if self._due:  # The frame was full. Let other work run before the next one.
                     await asyncio.sleep(0)
@@ -84,11 +92,17 @@ class FollowStream:
                 reading.result()  # Raise its error, if any.
             raise NotPrimary(f"worker {self._owners.worker_id} has ended the stream")
         finally:
+            self._is_closed = True
             reading.cancel()
             stopping.cancel()
             watching.cancel()
             for subscriber in self._subscriptions:
                 subscriber.close()
+
+    def _add_key(self, response: FollowTasksResponse) -> None:
+        if not self._is_key_sent and self._owners.node.context.cluster_version() >= STREAM_KEY_VERSION:
+            self._is_key_sent = True
+            response.stream_key = self.key
 
     async def _watch_ownership(self) -> None:
         """End the subscriptions of shards that this worker may have lost without hearing of it."""
@@ -126,19 +140,23 @@ class FollowStream:
                 raise InvalidRequest(f"too many subscriptions; send at most {model.BATCH_TASKS_MAX} in one request")
             by_method: dict[str, list[TaskSubscription]] = {}
             for each in request.subscriptions:
-                if each.HasField("thread"):
-                    method = "ReadThread"
-                elif each.HasField("after"):
-                    method = "StreamTask"
-                else:
-                    method = "WaitTasks"
-                by_method.setdefault(method, []).append(each)
+                by_method.setdefault(_method_of(each), []).append(each)
             for method, sent in by_method.items():
                 callers = await self._identify([each.credential for each in sent], method)
                 for each, caller in zip(sent, callers, strict=True):
                     self._subscribe(each, caller, method)
             for number in request.ended:
                 self._end(number)
+
+    async def add(self, sent: TaskSubscription) -> None:
+        """Take a subscription that came with a submission, as if the peer had sent it on this stream."""
+        method = _method_of(sent)
+        (caller,) = await self._identify([sent.credential], method)
+        if self._is_closed:  # The peer sees that too, and subscribes again.
+            return
+        if len(self._subscribers) > SUBSCRIPTIONS_MAX:
+            caller = InvalidRequest(f"too many subscriptions; keep at most {SUBSCRIPTIONS_MAX} on one stream")
+        self._subscribe(sent, caller, method)
 
     def _subscribe(self, sent: TaskSubscription, caller: Caller | CoordinatorError, method: str) -> None:
         self._end(sent.number)
@@ -253,6 +271,13 @@ class FollowStream:
                 _restrict_to_user(update)
             if subscriber.has_ended:
                 self._end(subscription.number)
+
+
+def _method_of(subscription: TaskSubscription) -> str:
+    """Return the TaskService method for which a subscription must be authorized."""
+    if subscription.HasField("thread"):
+        return "ReadThread"
+    return "StreamTask" if subscription.HasField("after") else "WaitTasks"
 
 
 def _restrict_to_user(update: TaskUpdate) -> None:

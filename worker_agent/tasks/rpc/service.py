@@ -105,6 +105,8 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         self._intake = intake
         self._instance_weight = instance_weight
         self._listing: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._follow_streams: dict[bytes, FollowStream] = {}
+        """The open streams, by their keys."""
 
     async def _caller(self, request: Any, context: Context, method: str) -> Caller:
         _check_not_routed(request, [request.credential])
@@ -134,11 +136,16 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             constraints = constraints_of_caller(context)
             loop = asyncio.get_running_loop()
             started_s = loop.time()
+            stream = self._follow_streams.get(request.stream_key) if request.tasks else None
+            subscription = _subscription_in(request) if stream else None  # Before the intake removes the credential.
             try:
                 outcomes = await self._intake.submit(request, peer, constraints, context.time_remaining())
             finally:  # What cannot be deferred may have arguments that take long to validate.
                 if request.may_defer and loop.time() > started_s + REQUEST_S_MAX:
                     self._unserved.note(started_s)
+            if stream and subscription and outcomes[0].id:
+                subscription.id = outcomes[0].id
+                await stream.add(subscription)
             accepts_reports = self._owners.node.context.cluster_version() >= model.THROTTLING_VERSION
             return task_pb2.SubmitTasksResponse(outcomes=outcomes, accepts_refusal_reports=accepts_reports)
         _check_not_routed(request, (each.credential for each in request.tasks))
@@ -251,7 +258,12 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         self, request_iterator: AsyncIterator[task_pb2.FollowTasksRequest], context: Context
     ) -> None:
         identify = partial(self._callers.identify_each, caller_of(context), constraints=constraints_of_caller(context))
-        await FollowStream(self._owners, identify, self._has_session_lease).serve(request_iterator, context.write)
+        stream = FollowStream(self._owners, identify, self._has_session_lease)
+        self._follow_streams[stream.key] = stream
+        try:
+            await stream.serve(request_iterator, context.write)
+        finally:
+            del self._follow_streams[stream.key]
 
     async def WaitTasks(
         self, request: task_pb2.WaitTasksRequest, context: Context
@@ -648,6 +660,13 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         confine_hello(first.hello, constraints, context.peer())
         stream = InstanceStream(self._owners, self._router.catalog, constraints, self._instance_weight)
         await stream.serve(first, frames, context.write)
+
+
+def _subscription_in(request: task_pb2.SubmitTasksRequest) -> task_pb2.TaskSubscription:
+    """Return the subscription to a request's first task. It is a copy, which keeps no arguments in memory."""
+    sent = request.subscription
+    after = sent.after if sent.HasField("after") else None
+    return task_pb2.TaskSubscription(number=sent.number, after=after, credential=request.tasks[0].credential)
 
 
 def _may_read_state(context: Context) -> bool:

@@ -11,10 +11,14 @@ from contextlib import closing
 from dataclasses import replace
 from http.client import HTTPConnection
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from coordinator.api import records
 from coordinator.common.config.settings import ClusterConfig
+from coordinator.fleet.tasks import following
+from coordinator.fleet.tasks.client import TaskHandle
 from tests.support.app_cluster import app_cluster
 from tests.support.calls import read_counts
 from tests.support.passes import read_passes
@@ -32,12 +36,14 @@ if any(each.endswith(("worker-agent", "gateway.process")) for each in sys.orig_a
     from tests.support.calls import count_in
     count_in({directory!r})
 """
-PASSES_MAX = 30
+PASSES_MAX = 24
+TRIES_MAX = 10
+"""Periodic work can only add to a count, so one turn within the limit is enough."""
 COUNT_PASSES = """
 import sys
 if any(each.endswith("worker-agent") for each in sys.orig_argv):
     from tests.support.passes import count_on_signal
-    count_on_signal({path!r})
+    count_on_signal({path!r}, {test_process_id})
 """
 
 
@@ -58,6 +64,57 @@ def test_a_turn_has_no_further_messages_or_commits(tmp_path: Path) -> None:
         assert requests == {"ReadState": 1, "StartStep": 1, "Append": 3}
         # The submission with its claim, three steps and the outcome. The minimum leaves out background writes.
         assert min(commits) == 5
+
+
+@pytest.mark.full
+def test_a_threads_turn_asks_neither_for_its_history_nor_for_each_steps_name(tmp_path: Path) -> None:
+    """A handler that has waited reads the thread anew. A step that is cut off is still known, or said to be unknown."""
+    with app_cluster(tmp_path, APP, workers=1, change=one_shard) as cluster:
+        client = cluster.client()
+
+        def post(task: str, message: str) -> TaskHandle:
+            return client.threads.post(task, message, user="ann", thread="a")
+
+        def last_end() -> records.ThreadEvent:
+            return next(each for each in reversed(client.threads.read("a", user="ann").events) if each.type == "end")
+
+        requests = {"StartStep": 1, "Append": 3}
+        wait_until(lambda: post("reader", "hi").result(timeout_s=WAIT_S) == requests, "the history comes with a turn")
+        assert post("reader", "wait").result(timeout_s=WAIT_S) == requests | {"ReadThread": 1}
+        assert last_end().effect_step_names == ["search", "book", "pay"]
+
+        gate = tmp_path / "gate"
+        stopped = post("payer", str(gate))
+        wait_until(gate.exists, "the handler has the permission to pay")
+        stopped.cancel()
+        client.state.put("probe", "key", b"")  # By now the worker has stopped the attempt.
+        gate.unlink()
+        stopped.wait(timeout_s=WAIT_S)
+        end = last_end()
+        assert end.effect_step_names == ["book", "pay"] or end.has_unlisted_effects
+
+        post("payer", "crash").wait(timeout_s=WAIT_S)
+        assert last_end().has_unlisted_effects
+
+
+@pytest.mark.full
+def test_a_turn_and_its_subscription_are_one_call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the first turn subscribes by itself, because it opens the stream."""
+    subscribed = []
+    subscribe = following.FollowStream.subscribe
+
+    def counted_subscribe(stream: following.FollowStream, wanted: Any, *arguments: Any, **options: Any) -> Any:
+        subscribed.append(wanted.id)
+        return subscribe(stream, wanted, *arguments, **options)
+
+    monkeypatch.setattr(following.FollowStream, "subscribe", counted_subscribe)
+    monkeypatch.setattr(following, "UNTAKEN_S_MAX", WAIT_S)
+    monkeypatch.setattr(following, "IDLE_CHECKS", 1_000)
+    with app_cluster(tmp_path, APP, workers=1, change=one_shard) as cluster:
+        threads = cluster.client().threads
+        for _ in range(3):
+            assert threads.post("reader", "hi", user="ann", thread="a").result(timeout_s=WAIT_S)
+    assert len(subscribed) == 1
 
 
 @pytest.mark.full
@@ -83,9 +140,9 @@ def test_a_task_makes_no_more_python_calls(tmp_path: Path) -> None:
 @pytest.mark.full
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a signal, and a worker without a gateway's work")
 def test_a_first_token_makes_no_more_passes_through_the_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever else a worker does delays a P0 turn once for each pass. The minimum leaves out a late handler."""
+    """Whatever else a worker does delays a P0 turn once for each pass."""
     counter = tmp_path / "passes"
-    (tmp_path / "sitecustomize.py").write_text(COUNT_PASSES.format(path=str(counter)))
+    (tmp_path / "sitecustomize.py").write_text(COUNT_PASSES.format(path=str(counter), test_process_id=os.getpid()))
     message = Turn(User("ann", ""), time.monotonic(), tokens=1).message
     body = json.dumps({"model": "urgent", "stream": True, "messages": [{"role": "user", "content": message}]})
     with api_server(MODEL) as model_url:
@@ -108,5 +165,7 @@ def test_a_first_token_makes_no_more_passes_through_the_loop(tmp_path: Path, mon
             with closing(HTTPConnection(address, timeout=WAIT_S)) as http:
                 count_passes(0)
                 os.kill(cluster.process("w1").process_id, signal.SIGUSR2)
-                counts = [count_passes(thread) for thread in range(1, 5)]
+                counts = [count_passes(1)]
+                while min(counts) > PASSES_MAX and len(counts) < TRIES_MAX:
+                    counts.append(count_passes(len(counts) + 1))
     assert PASSES_MAX / 2 < min(counts) <= PASSES_MAX, counts

@@ -31,6 +31,7 @@ async def test_the_turn_is_cancelled_if_a_write_fails_first(monkeypatch: pytest.
     catalog = Catalog(tasks={"chat": app.handlers["chat"].definition})
     router.catalog.submit_with_definition = lambda _, submit: submit(catalog)
     router.permit_turn = lambda _: nullcontext(router)
+    router.following = Mock(return_value=router)
     router.submit.return_value = Mock(id="turn")
     tasks = AsyncMock(has_proxy_key=Mock(return_value=False))
     tasks.authorize.return_value = (Mock(scope=Mock(user="ann")), router)

@@ -262,7 +262,7 @@ class Steps:
     ) -> AsyncIterator[None]:
         """Wait until a step may start, and count it as in flight for the duration of the block.
 
-        With `is_announced`, the worker learns its name first, so that the turn's end names it even if it is cut off.
+        With `is_announced`, the worker is sent its name first, so that the turn's end names it even if it is cut off.
         """
         if self._commits.unstarted.dropped and role in ("effect", "model"):
             await self._commits.refuse_dropped_call()
@@ -281,10 +281,10 @@ class Steps:
         self._waits.add_step(work)
         token = current_work.set(work)
         try:
-            is_new_name = is_announced and self._writer.announce_step(name)
-            # The reply to the last write may have given the permission already. But an announcement has no reply,
-            # and a worker that has stopped the attempt drops it.
-            if is_new_name or asyncio.get_running_loop().time() >= self._writer.may_start_until_s:
+            if is_announced:
+                self._writer.announce_step(name)
+            # The reply to the last write may have given the permission already.
+            if asyncio.get_running_loop().time() >= self._writer.may_start_until_s:
                 await self._ask_to_start(work)
             yield
         except Exception as error:

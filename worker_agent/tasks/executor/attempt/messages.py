@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+
 from msgspec.structs import asdict
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
@@ -10,7 +12,7 @@ from coordinator.common.model.errors import InvalidRequest, QuotaExceeded, Refus
 from coordinator.common.model.unset_lists import split_unset
 from coordinator.fleet.tasks import differences, model
 from worker_agent.common.protocol.commands import HandlerResult
-from worker_agent.common.protocol.requests import Invocation
+from worker_agent.common.protocol.requests import HISTORY_AGE_S_MAX, Invocation
 from worker_agent.errors import user_facing
 from worker_agent.tasks.quotas.attempt import AttemptQuotas, BudgetSpent
 from worker_agent.tasks.quotas.instance import InstanceFull
@@ -21,8 +23,11 @@ _LATE_CHILD_ERRORS = ("WouldMissDeadline:", "TaskExpired:")
 """The prefixes of handler errors that may be caused by a child task missing its deadline."""
 
 
-def invocation_of(assignment: TaskAssignment, app_version: str) -> Invocation:
-    """Return what a handler process needs of an assignment."""
+def invocation_of(assignment: TaskAssignment, app_version: str, *, age_s: float) -> Invocation:
+    """Return what a handler process needs of an assignment that arrived `age_s` ago."""
+    history = ""
+    if assignment.HasField("history") and age_s < HISTORY_AGE_S_MAX:
+        history = base64.b64encode(assignment.history.SerializeToString()).decode()
     has_journal = assignment.steps + assignment.outputs > 0
     return Invocation(
         task_id=assignment.task_id,
@@ -46,6 +51,7 @@ def invocation_of(assignment: TaskAssignment, app_version: str) -> Invocation:
         cluster_version=assignment.cluster_version,
         current_cluster_version=assignment.current_cluster_version,
         unset_fields=assignment.unset_fields,
+        history=history,
     )
 
 

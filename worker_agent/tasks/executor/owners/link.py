@@ -137,7 +137,7 @@ class OwnerLink:
         self._confirmations: list[asyncio.Future[None]] = []
         self._request_numbers = itertools.count(1)
         self._buffered: AttemptWrite | None = None
-        """The log lines, records and consumed signals that are merged into the next write."""
+        """The log lines, records, names of steps and consumed signals that are merged into the next write."""
         self._flush_timer: asyncio.TimerHandle | None = None
         self._revocation = ""
         """Why the attempt was revoked, if it was."""
@@ -212,6 +212,10 @@ class OwnerLink:
             buffered.lines.append(entry.SerializeToString())
         else:  # Model calls and failures are shown among the steps.
             buffered.steps.append(entry.SerializeToString())
+
+    def announce_step(self, name: str) -> None:
+        """Tell the owner that a turn's step has begun. Only the task's row keeps that."""
+        self._buffer().starting_steps.append(name)
 
     def drop_signals(self, ids: Iterable[str]) -> None:
         """Tell the owner that the entries so far have consumed some signals."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Set
+from collections.abc import Callable, Set
 from contextlib import suppress
 from typing import Any
 
@@ -51,6 +51,8 @@ class Streams:
         instance that has never attached reports a problem at once.
         """
         self.problem = "not attached to a shard worker yet"
+        self.after_frame: Callable[[], None] = lambda: None
+        """Called when the holder has applied a whole frame, and may be used again."""
 
     def start(self) -> None:
         """Start connecting."""
@@ -171,6 +173,7 @@ class Streams:
                 self.detached_since_s = None
                 backoff.reset()
             self._holder.on_frame(stream, frame)
+            self.after_frame()
             self.on_change()
 
         await call.deliver(on_frame)

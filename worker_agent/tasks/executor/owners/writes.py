@@ -27,8 +27,6 @@ def write_of_entries(entries: Iterable[JournalEntry], attempt: int, *, thread: s
     for entry in entries:
         if entry.kind in ("output", "retraction"):
             write.outputs.add(kind=entry.kind, key=entry.key, value=entry.value)
-        elif entry.kind == "event" and entry.name:  # It announces a step, and only the task's row keeps it.
-            write.starting_steps.append(entry.name)
         elif entry.kind == "event":
             _add_thread_change(write, thread=entry.key, fields=json.loads(entry.value), own_thread=thread)
         else:

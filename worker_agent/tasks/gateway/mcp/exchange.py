@@ -207,6 +207,7 @@ class Exchange:
             submission.has_proxy_key = self._tasks.has_proxy_key(self._request)
         if self._session:
             submission.trace_context[_CALL] = _digest(self._session, self._id)
+        self._router = self._router.following(wants_output=True)
         with submitting(self._request, self._token, self._user, params.name):
             async with self._router.permit_turn(submission) as router:
                 submission.arguments = await store_value(router.blobs(self._user), arguments, PAYLOAD_INLINE_BYTES_MAX)

@@ -20,6 +20,7 @@ from worker_agent.tasks.owner.attempts.ahead import may_start_at_once, new_attem
 from worker_agent.tasks.owner.attempts.assignments import build_assignment
 from worker_agent.tasks.owner.attempts.awaits import Awaits
 from worker_agent.tasks.owner.attempts.budgets import Budgets
+from worker_agent.tasks.owner.attempts.histories import Histories
 from worker_agent.tasks.owner.context import OwnerContext
 from worker_agent.tasks.owner.operations.control import Control
 from worker_agent.tasks.owner.operations.notices import ChannelNotices
@@ -48,6 +49,7 @@ class Leases:
         awaits: Awaits,
         notices: ChannelNotices,
         control: Control,
+        histories: Histories,
     ) -> None:
         self._context = context
         self._clock = context.clock
@@ -59,6 +61,7 @@ class Leases:
         self._awaits = awaits
         self._notices = notices
         self._control = control
+        self._histories = histories
         self._budgets = Budgets(context, table=table, residents=residents)
         self.running: dict[OwnerAttempt, None] = {}
 
@@ -124,6 +127,7 @@ class Leases:
             return
         offer.count_assignment()
         instance.claimed_s = min(instance.claimed_s, claimed_s)
+        self._histories.add_to(message.assignment, attempt)
         instance.send(message)
         if offer.demand.priority:  # The demand that the instance was told of has shrunk.
             attempt.pool.request_fill()
@@ -253,7 +257,7 @@ class Leases:
         row = attempt.row
         task = row.task
         attempt.unsaved.write()
-        if not attempt.has_last_write:
+        if not attempt.has_last_write or result.may_lack_steps:
             effects.note_missing_writes(row)
         if attempt.is_start_pending:
             self._context.wants_group_commit = True

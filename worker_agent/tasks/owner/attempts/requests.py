@@ -27,6 +27,7 @@ from worker_agent.cluster.state.limits import HOW_TO_FREE, Refusals
 from worker_agent.tasks.owner import browser_profiles
 from worker_agent.tasks.owner.attempts.awaits import Awaits
 from worker_agent.tasks.owner.attempts.children import Children
+from worker_agent.tasks.owner.attempts.histories import Histories
 from worker_agent.tasks.owner.attempts.permissions import Permissions, is_own_key
 from worker_agent.tasks.owner.connections import Connections
 from worker_agent.tasks.owner.outbox import Outbox
@@ -56,6 +57,7 @@ class Requests:
         outbox: Outbox,
         messages: Messages,
         threads: ThreadReader,
+        histories: Histories,
         secrets: Secrets,
         connections: Connections,
         awaits: Awaits,
@@ -67,6 +69,7 @@ class Requests:
         self._outbox = outbox
         self._messages = messages
         self._threads = threads
+        self._histories = histories
         self._secrets = secrets
         self._connections = connections
         self._awaits = awaits
@@ -109,6 +112,7 @@ class Requests:
             case "take":
                 return AttemptReply(tasks=self._messages.take(attempt, request.take))
             case "read_thread":
+                self._histories.note_read(attempt, request)
                 return AttemptReply(thread_page=self._threads.read(tenant, request.read_thread, Scope()))
             case "list_threads":
                 threads = self._threads.list_threads(tenant, request.list_threads, Scope(), is_for_task=True)

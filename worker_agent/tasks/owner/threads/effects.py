@@ -1,7 +1,8 @@
 """Record what turns have done, so that a rewind, which undoes nothing, does not hide it. No I/O.
 
 While a turn runs, its task's row collects its effects. A handler announces a step before it begins, and an attempt's
-writes arrive in order, so the row is complete once the attempt's last write has come.
+writes arrive in order, so the row is complete once the attempt's last write has come. Only a handler that crashes or
+hangs may take an announcement with it, and that write then says so.
 
 The turn's `end` repeats them, because the row expires before the thread. It also lets a client ask before it rewinds.
 A `rewind` sums up the events that it supersedes, including earlier rewinds.
@@ -19,14 +20,12 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.state_pb2 import Mutation
 from coordinator.api.v1.task_pb2 import JournalEntry
 from coordinator.api.v1.thread_pb2 import ThreadEvent
-from coordinator.apps.threads.model import OWN_PREFIX
+from coordinator.apps.threads.model import EFFECTS_VERSION_MIN, OWN_PREFIX
 from coordinator.fleet.tasks.entry_details import EntryDetails
 from worker_agent.tasks.owner.store import journal
 from worker_agent.tasks.owner.store.rows import STEPS
 from worker_agent.tasks.owner.store.tenant import Tenant
 
-EFFECTS_VERSION_MIN = 3
-"""The first cluster version at which rows and events list effects."""
 LISTED_MAX = 100
 _NAME_CHARS_MAX = 100
 _PROMPT_CHARS_MAX = 200
@@ -57,7 +56,7 @@ def note_commit(row: TaskRow, changes: TurnChanges) -> None:
 
 
 def note_missing_writes(row: TaskRow) -> None:
-    """Record that an attempt has ended without its last write, so that it may have begun any step."""
+    """Record that an attempt has ended without all of its writes, so that it may have begun any step."""
     if _is_tracked(row):
         row.effects.is_incomplete = True
 

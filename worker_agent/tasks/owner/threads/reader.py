@@ -50,11 +50,15 @@ class ThreadReader:
 
     def read(self, tenant: Tenant, wanted: ThreadRange, scope: Scope) -> ThreadPage:
         """Return a page of a thread. Raises Refused if there is no such thread, or InvalidRequest."""
-        limit = _checked_limit(wanted.limit, model.PAGE_EVENTS_MAX)
-        head = self.get(tenant, wanted.thread, scope)
-        page = _read_events(tenant, head.thread, wanted, limit)
+        _checked_limit(wanted.limit, model.PAGE_EVENTS_MAX)
+        page = self.read_page(tenant, self.get(tenant, wanted.thread, scope), wanted, bytes_max=PAGE_BYTES)
         if scope.user is not None:
             hide_from_user(page.events)
+        return page
+
+    def read_page(self, tenant: Tenant, head: ThreadRow, wanted: ThreadRange, *, bytes_max: int) -> ThreadPage:
+        """Return a page of a thread that has been found. It ends with the event that reaches `bytes_max`."""
+        page = _read_events(tenant, head.thread, wanted, bytes_max)
         approval_positions = sorted(each for turn in head.turns for each in turn.approvals.values())
         page.approvals.extend(rows.read_events(tenant, wanted.thread, approval_positions))
         page.thread.CopyFrom(self.describe(tenant, head))
@@ -118,8 +122,9 @@ def hide_from_user(events: Iterable[ThreadEvent]) -> None:
             event.usage.ClearField("unpriced_calls")
 
 
-def _read_events(tenant: Tenant, thread: Thread, wanted: ThreadRange, limit: int) -> ThreadPage:
+def _read_events(tenant: Tenant, thread: Thread, wanted: ThreadRange, bytes_max: int) -> ThreadPage:
     """Return a page with only its events, `summary` and `has_more`."""
+    limit = wanted.limit or model.PAGE_EVENTS_DEFAULT
     view = wanted.view or "all"
     if view not in get_args(model.View):
         raise InvalidRequest(f"invalid view {view[:100]!r}; use {', '.join(get_args(model.View))}")
@@ -151,7 +156,7 @@ def _read_events(tenant: Tenant, thread: Thread, wanted: ThreadRange, limit: int
                 event.superseded_by = event.superseded_by or coverage.superseded_by(position)
         elif event.superseded_by or (view == "history" and event.type == "summary"):
             continue
-        if len(events) == limit or size_bytes >= PAGE_BYTES:
+        if len(events) == limit or size_bytes >= bytes_max:
             page.has_more = True
             break
         if event.turn_position in refusals:

@@ -84,7 +84,7 @@ class Rewinds:
         event.tool_names.extend(tools_that_ran(superseded))
         event.unapproved_tool_names.extend(unapproved_tools(superseded))
         unfinished = [each for each in head.turns if each.position >= start or each.id == taker_id]
-        if self._cluster_version() >= effects.EFFECTS_VERSION_MIN:
+        if self._cluster_version() >= model.EFFECTS_VERSION_MIN:
             effects.add_superseded(event, superseded)
             self._add_unfinished_work(tenant, event, unfinished)
             if later[-1].position < head.thread.length and _is_cut_short(later):

@@ -129,7 +129,7 @@ class Turns:
         )
         if turn.open_calls and turn.reported_steps:
             end.step_names.extend(effects.finished_steps(tenant, row, after=turn.reported_steps))
-        if self._cluster_version() >= effects.EFFECTS_VERSION_MIN:
+        if self._cluster_version() >= model.EFFECTS_VERSION_MIN:
             effects.add_turn(end, row)
         if task.tokens or task.cost_usd or task.unpriced_calls or turn.HasField("resident_usage"):
             end.usage.tokens = task.tokens + turn.resident_usage.tokens

@@ -25,6 +25,7 @@ from coordinator.common.model.errors import (
     Unreachable,
 )
 from coordinator.common.rpc.channels import MESSAGE_BYTES_MAX
+from coordinator.common.runtime.background import start_eagerly
 from coordinator.common.runtime.ticks import Activity
 from tests.support.link import peer_port
 from tests.support.waiting import WAIT_S
@@ -121,6 +122,36 @@ async def test_ending_a_workers_own_link_ends_both_sides_of_its_calls(pair: Pair
     await pair.service.cancelled.wait()
     assert not pair.server.links
     assert (await pair.get("again")).task.id == "again"
+
+
+async def test_a_declined_message_holds_back_those_after_it() -> None:
+    """An error of the function reaches the reader, and leaves the call open too."""
+    call = Call(calls.Link("peer"), 1, bytes.decode)
+    taken = []
+
+    def take(message: str) -> bool:
+        if message == "bad":
+            raise KeyError(message)
+        if message != "slow":
+            taken.append(message)
+        return message != "slow"
+
+    reading = start_eagerly(call.deliver_until_declined(take))
+    for message in (b"a", b"slow", b"b"):
+        call.on_data(message)
+    assert taken == ["a"]
+    assert await reading == "slow"
+
+    reading = start_eagerly(call.deliver_until_declined(take))
+    call.on_data(b"bad")
+    with pytest.raises(KeyError):
+        await reading
+
+    reading = start_eagerly(call.deliver_until_declined(take))
+    call.on_data(b"c")
+    call.on_ended(None)
+    assert await reading is None
+    assert taken == ["a", "b", "c"]
 
 
 async def test_errors_keep_their_type_and_a_bug_its_secret(pair: Pair) -> None:

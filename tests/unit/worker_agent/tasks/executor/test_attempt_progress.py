@@ -21,7 +21,6 @@ async def test_requests_and_log_lines_are_progress(logs: bool) -> None:
     attempt = ExecutorAttempt(
         Held(1, TaskAssignment(task_id="a", attempt=1, priority=DEFAULT_PRIORITY), 0, 0), services
     )
-    attempt.task.cancel()
     for seconds, reports in ((1, 0), (PROGRESS_REPORT_S, 1), (0, 1), (PROGRESS_REPORT_S, 2)):
         clock.advance(seconds)
         if logs:

@@ -22,7 +22,6 @@ async def test_an_expired_grant_stops_the_attempt() -> None:
     services.cache.invalidate = AsyncMock(side_effect=GrantExpired("the grant has expired"))
     assignment = TaskAssignment(task_id="a", attempt=1, priority=DEFAULT_PRIORITY)
     attempt = ExecutorAttempt(Held(1, assignment, 0, 0), services)
-    attempt.task.cancel()
     with pytest.raises((TaskCancelled, asyncio.CancelledError)):
         await asyncio.create_task(attempt.serve(CacheInvalidate("key")))
     with pytest.raises(TaskCancelled, match="the grant has expired"):

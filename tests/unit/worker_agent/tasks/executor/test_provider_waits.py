@@ -33,6 +33,7 @@ async def start_attempt(capacity: Capacity) -> ExecutorAttempt:
     assignment = TaskAssignment(name="work", pool="default", attempt=1, priority=DEFAULT_PRIORITY, timeout_s=3_600)
     with patch.object(AttemptQuotas, "allocate"):
         attempt = ExecutorAttempt(Held(1, assignment, 0, 0), services)
+        attempt.start()
         await started.wait()
     return attempt
 

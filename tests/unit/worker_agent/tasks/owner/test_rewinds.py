@@ -11,6 +11,7 @@ import pytest
 from coordinator.api.v1.dispatch_pb2 import AttemptResult
 from coordinator.api.v1.task_pb2 import TaskSignal, TaskUpdate, ThreadCursor
 from coordinator.api.v1.thread_pb2 import ThreadPage, ThreadRange, ThreadRewind, ThreadSearch, TurnUsage
+from coordinator.apps.threads.model import PAGE_EVENTS_MAX
 from coordinator.apps.threads.spans import span_of_turns
 from coordinator.common.config.settings import StateSettings
 from coordinator.common.model.errors import InvalidRequest, Refused, TaskFinished
@@ -18,6 +19,7 @@ from coordinator.common.model.keys import JOURNAL_PREFIX, THREAD_PREFIX
 from coordinator.common.model.scope import Scope
 from coordinator.fleet.tasks.waits import new_answer
 from tests.support.drivers.owner import Attempt, Fleet, run
+from worker_agent.tasks.owner.attempts.histories import HISTORY_BYTES_MAX
 from worker_agent.tasks.owner.lifecycle import ATTEMPTS_KEPT
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.threads.effects import LISTED_MAX
@@ -277,6 +279,30 @@ def test_an_end_names_the_step_that_was_cut_off(chat: Chat, outcome: str, names:
     turn.finish(outcome, is_final=True)
     end = chat.read().events[-1]
     assert (end.effect_step_names, end.lists_effects, end.has_unlisted_effects) == (names, True, False)
+
+
+def test_a_crash_may_hide_a_step(chat: Chat) -> None:
+    """The instance says whether an announcement may have been lost."""
+    chat.start("work").finish("CRASHED", is_final=True, may_lack_steps=True)
+    assert chat.read().events[-1].has_unlisted_effects
+
+
+def test_a_short_history_comes_with_the_turns_that_read_it_first(chat: Chat) -> None:
+    """It is what the request would return. Another handler gets none, and neither does a long thread's turn."""
+    wanted = ThreadRange(thread="a", limit=PAGE_EVENTS_MAX, view="history")
+    first = chat.start("hi")
+    assert not first.assignment.HasField("history")
+    first.ask(read_thread=wanted)
+    first.finish()
+
+    second = chat.start("again")
+    assert second.assignment.history == second.ask(read_thread=wanted).thread_page
+    second.finish()
+
+    other = chat.start("hello", name="chat")
+    assert not other.assignment.HasField("history")
+    other.finish(result=f'"{"a" * HISTORY_BYTES_MAX}"')
+    assert not chat.start("more").assignment.HasField("history")
 
 
 def test_a_lost_attempt_may_have_done_anything(chat: Chat) -> None:
