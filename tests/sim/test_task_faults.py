@@ -31,8 +31,21 @@ SLOTS = 6
 """Of both instances."""
 
 
+class AimedAtHandler(Handler):
+    """Aims faults at the moment between a handler's start and the commit that records it."""
+
+    def __init__(self, instance: Instance, held: Held) -> None:
+        world = instance.world
+        task_id = held.assignment.task_id
+        if world.oracle.tasks[task_id].row.candidates and world.now_s < BUSY_S and world.rng.random() < 0.15:
+            world.after(0, partial(world._fault, task_hash(task_id)))
+        super().__init__(instance, held)
+
+
 class QuickBacklog(World):
     """Bursts of quick tasks for two slots, so that the faults hit tasks which are claimed ahead."""
+
+    handler_type = AimedAtHandler
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed, slots=1)
@@ -45,13 +58,6 @@ class QuickBacklog(World):
             for _ in range(30):
                 script = self.scripts.add("work", rng.choice(users), ("step", 0.01), is_cancelled=rng.random() < 0.1)
                 self.at(at_s, partial(self.start, self._use, script))
-
-    def handler_type(self, instance: Instance, held: Held) -> Handler:
-        """Aim faults at the moment between a handler's start and the commit that records it."""
-        task_id = held.assignment.task_id
-        if self.oracle.tasks[task_id].row.candidates and self.now_s < BUSY_S and self.rng.random() < 0.15:
-            self.after(0, partial(self._fault, task_hash(task_id)))
-        return Handler(instance, held)
 
 
 def run_seed(seed: int, kind: type[World] = World) -> World:
