@@ -52,7 +52,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument(
         "--scenarios",
         metavar="A,B",
-        help="only these scenarios (availability, growth, overload, scaling, state, stream)",
+        help="only these scenarios (availability, growth, overload, scaling, state, stream), or features (sweep)",
     )
     parser.add_argument("--seconds", type=float, help="the length of each scenario (availability, growth, overload)")
     parser.add_argument("--rate", type=float, help="a fixed load a second (availability; growth's cost, default: 2)")
@@ -143,7 +143,7 @@ def main(arguments: list[str]) -> int:
             )
             records.save(record, _record_path(options))
     if not options.json:
-        print("\n".join(table(results)))
+        print("\n".join(getattr(module, "table", table)(results)))
         print(f"\n{options.name}: {len(results)} results in {time.perf_counter() - begun_s:.0f} s")
     return 0
 

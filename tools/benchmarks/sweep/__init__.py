@@ -1,0 +1,1 @@
+"""`tools/bench sweep`: how the cost of each feature grows with its size."""
