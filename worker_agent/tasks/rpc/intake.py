@@ -7,6 +7,7 @@ import math
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 from coordinator.api.v1.catalog_pb2 import Catalog
 from coordinator.api.v1.dispatch_pb2 import AttemptReply, OutboxMessage, TaskStatus
@@ -49,6 +50,8 @@ COMMIT_S = 2.0
 """The time kept for the commit, at most a quarter of the caller's timeout. A batch with less time left is refused, so
 that overload does not leave outcomes unknown."""
 STATUS_SLICE = 100
+ACCEPT_SLICE = 20
+"""How many submissions of a batch are stored between two checks of the event loop's budget."""
 
 
 @dataclass(slots=True)
@@ -93,6 +96,7 @@ class Intake:
         self._settings = settings
         self._waiting_turns: dict[str, asyncio.Event] = {}
         """By task id, an event for each turn in admission control. It is set once the turn is stored or given up."""
+        self._budget = LoopBudget()
         self.arguments = ArgumentChecker(router.blobs)
         self._children_budget = LoopBudget()
         """One tick can start hundreds of checks, each of which goes on to store a child in the same iteration."""
@@ -132,10 +136,11 @@ class Intake:
         owner = await self._owners.at(key_hash(model.tenant_of(tasks[0])))
 
         gateway = peer.id if peer else request.instance_id
-        items = [
-            self._authorize(task, caller, owner=owner, catalog=catalog, policy=policy, gateway=gateway)
-            for task, caller in zip(tasks, callers, strict=True)
-        ]
+        items: list[_Item] = []
+        for task, caller in zip(tasks, callers, strict=True):
+            if items:
+                await self._budget.wait()
+            items.append(self._authorize(task, caller, owner=owner, catalog=catalog, policy=policy, gateway=gateway))
         await self._process(items, owner=owner, catalog=catalog, may_defer=request.may_defer, refuse_at_s=refuse_at_s)
         # Only gateways and the dashboard submit with a token. Without TLS, a gateway is known by naming its instance.
         may_be_dashboard = peer.role is Role.OPERATOR if peer else not request.instance_id
@@ -255,7 +260,16 @@ class Intake:
             # The caller may have given up on a slow commit. Refusing its retry would leave the outcome unknown.
             if not self._driver.apply(_are_stored, owner, valid):
                 raise
-        return self._driver.apply(_accept, owner, valid)
+        now_ms = owner.context.clock.wall_ms()
+        accept = partial(_accept, owner, now_ms, set())
+        tenants = self._driver.apply(accept, valid[:ACCEPT_SLICE])
+        for start in range(ACCEPT_SLICE, len(valid), ACCEPT_SLICE):
+            await self._budget.wait()
+            try:
+                tenants |= self._driver.apply(accept, valid[start : start + ACCEPT_SLICE])
+            except NotPrimary as error:
+                raise OutcomeUnknown(f"the first tasks of the batch may have been stored: {error}") from None
+        return tenants
 
     async def _look_up_event(self, item: _Item) -> None:
         """Answer a webhook event as a duplicate if it has been delivered before."""
@@ -396,16 +410,15 @@ def _are_stored(owner: Owner, items: Iterable[_Item]) -> bool:
     return not owner.is_closed and all(owner.table.row(owner.table.gate_of(task_id), task_id) for task_id in task_ids)
 
 
-def _accept(owner: Owner, items: Iterable[_Item]) -> set[Tenant]:
+def _accept(owner: Owner, now_ms: int, new_nonces: set[str], items: Iterable[_Item]) -> set[Tenant]:
     """Store the submissions that no quota or admission control has refused, and set the outcome of every item.
 
+    All slices of a batch pass the same `now_ms` and `new_nonces`, to which this adds the nonces of the new tasks.
     Returns the `Tenant`s (each one user's stored rows) whose writes must be durable before the caller is answered.
     """
     if owner.is_closed:
         raise NotPrimary("the tasks' shard has another owner now")
     tenants: set[Tenant] = set()
-    new_nonces: set[str] = set()
-    now_ms = owner.context.clock.wall_ms()
     for item in items:
         task = item.task
         try:

@@ -1,5 +1,7 @@
 """How a batch of submissions reaches its owner."""
 
+import asyncio
+from itertools import pairwise
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
@@ -7,9 +9,10 @@ import pytest
 
 from coordinator.api.v1.task_pb2 import KeptKey, SubmitTasksRequest, TaskSubmission
 from coordinator.api.v1.thread_pb2 import Attachment, ThreadEvent
-from coordinator.common.model.errors import Overloaded, Unreachable
+from coordinator.common.model.errors import OutcomeUnknown, Overloaded, Unreachable
 from coordinator.common.model.keys import SYSTEM_PREFIX
 from coordinator.common.model.scope import Scope
+from coordinator.common.runtime import loop_budget
 from tests.support.drivers.owner import Fleet
 from worker_agent.tasks.rpc.callers import Caller
 from worker_agent.tasks.rpc.intake import Intake
@@ -40,6 +43,36 @@ async def test_a_chain_ends_at_a_refusal_or_a_duplicate(fleet: Fleet) -> None:
     for index in (1, 2, 4):
         chain[index].after_nonce = str(index - 1)
     assert await submit(fleet, *chain) == ["InvalidRequest", "duplicate", "Refused", "new", "new"]
+
+
+def long_chain(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> list[TaskSubmission]:
+    """Return a batch in which each task follows the one before, and takes a millisecond to store."""
+    entries = fleet.worker.owner.table.entries
+    monkeypatch.setattr(loop_budget, "time", Mock(monotonic=lambda: len(entries) / 1000))
+    nonces = [str(index) for index in range(200)]
+    return [TaskSubmission(name="work", nonce=each, after_nonce=last) for last, each in pairwise(["", *nonces])]
+
+
+async def test_a_large_batch_lets_other_work_run(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is stored over many iterations of the event loop, and a chain holds across them."""
+    submitting = asyncio.create_task(submit(fleet, *long_chain(fleet, monkeypatch)))
+    counts = [0]
+    while not submitting.done():
+        await asyncio.sleep(0)
+        counts.append(len(fleet.worker.owner.table.entries))
+    assert submitting.result() == ["new"] * 200
+    assert max(after - before for before, after in pairwise(counts)) <= 50
+
+
+async def test_a_batch_that_loses_its_owner_midway_is_in_doubt(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    """NotPrimary would tell the caller that none of it was stored."""
+    submitting = asyncio.create_task(submit(fleet, *long_chain(fleet, monkeypatch)))
+    owner = fleet.worker.owner
+    while not owner.table.entries and not submitting.done():  # noqa: ASYNC110
+        await asyncio.sleep(0)
+    fleet.worker.node.close(owner)
+    with pytest.raises(OutcomeUnknown, match="may have been stored"):
+        await submitting
 
 
 async def test_a_batch_whose_caller_is_about_to_give_up_is_refused_definitely(fleet: Fleet) -> None:
