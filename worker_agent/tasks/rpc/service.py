@@ -368,12 +368,10 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
             await asyncio.sleep(0)
             if any(each.is_closed for each in owners):
                 raise NotPrimary("a shard has got another owner during the listing")
+        places = set(map(model.task_hash, task_ids()))
         tenants = {each.tenants.gate for each in owners}
-        for task_id in task_ids():
-            place = model.task_hash(task_id)
-            for owner in owners:
-                if owner.first_hash <= place <= owner.last_hash:
-                    tenants.add(self._driver.apply(owner.table.gate_of, task_id))
+        for owner in owners:
+            tenants.update(owner.tenants.writing_at(places))
         await asyncio.gather(*map(self._driver.settle, tenants))
 
     async def ListResidents(

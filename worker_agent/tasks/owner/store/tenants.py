@@ -102,6 +102,10 @@ class Tenants:
                 self.find(name)
         return self.by_hash.get(place, [])
 
+    def writing_at(self, places: set[int]) -> list[Tenant]:
+        """Return the tenants with these key hashes whose writes are not all durable yet. Those are always loaded."""
+        return [tenant for place in self.by_hash.keys() & places for tenant in self.by_hash[place] if tenant.is_writing]
+
     def _add(self, tenant: Tenant) -> None:
         self.by_name[tenant.name] = tenant
         self.by_hash.setdefault(tenant.hash, []).append(tenant)
