@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from functools import partial
-from itertools import product, starmap
+from itertools import batched, product, starmap
 
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import ResolveDeadLettersRequest, ResolveDeadLettersResponse
 from coordinator.common.model.errors import Refused
+from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.fleet.tasks import differences, model
 from worker_agent.tasks.dispatcher.entries import QueueEntry
 from worker_agent.tasks.owner import lifecycle, listing
@@ -20,6 +21,8 @@ from worker_agent.tasks.owner.store.live import LiveTask
 from worker_agent.tasks.owner.store.tenant import Tenant
 
 CONCURRENT_TENANTS = 50
+RESOLVED_TOGETHER = 25
+"""Each task takes about half a millisecond of the event loop."""
 
 
 def _indexes_of(request: ResolveDeadLettersRequest) -> list[Index]:
@@ -38,6 +41,7 @@ class Resolution:
         self._request = request
         self._response = ResolveDeadLettersResponse()
         self._refusals: list[Refused] = []
+        self._budget = LoopBudget()
 
     def resolve(self, owner: Owner, tenant: Tenant, row: TaskRow) -> None:
         """Redrive, drop or resume one task, or apply `keep_replies` to it, as the request asks.
@@ -89,20 +93,25 @@ class Resolution:
     async def _resolve_tenant(self, owner: Owner, tenant: Tenant, index: Index) -> None:
         after = ""
         while True:  # Each page is durable before the next one is read.
-            resolve_page = partial(self._resolve_page, owner, tenant, index=index, after=after)
-            after = await self._driver.ask(tenant, resolve_page, is_change=True)
+            await self._budget.wait()
+            read_page = partial(owner.queries.index_page, tenant, index, after)
+            rows, after = await self._driver.ask(tenant, read_page, is_change=True)
+            for task_ids in batched((row.task.id for row in rows), RESOLVED_TOGETHER, strict=False):
+                await self._budget.wait()
+                resolve = partial(self._resolve_matching, owner, tenant, index=index, task_ids=task_ids)
+                await self._driver.ask(tenant, resolve, is_change=True)
             if not after:
                 return
 
-    def _resolve_page(self, owner: Owner, tenant: Tenant, *, index: Index, after: str) -> str:
-        """Resolve a page of the index, and return where the next one starts, or ""."""
-        rows, next_after = owner.queries.index_page(tenant, index, after)
-        for row in rows:
+    def _resolve_matching(self, owner: Owner, tenant: Tenant, *, index: Index, task_ids: Sequence[str]) -> None:
+        for task_id in task_ids:
+            row = owner.table.row(tenant, task_id)
+            if row is None or row.index != index:  # It has changed since the index was read.
+                continue
             if self._request.expired and index is not Index.WAITING and row.task.state != lifecycle.EXPIRED:
                 continue  # It has failed. If it was over budget, its user may have written again since.
             if self._matches(row.task.pool, model.CLASSES[row.task.priority].queue):
                 self.resolve(owner, tenant, row)
-        return next_after
 
     async def _keep_replies_in_memory(self, owners: Sequence[Owner]) -> None:
         """Apply `keep_replies` to the tasks in memory, which no index lists. They include all paused tasks."""
