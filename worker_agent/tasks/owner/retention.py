@@ -36,6 +36,8 @@ _HISTORY_INDEXES = (Index.DONE, Index.OVER_LIMIT)
 """The indexes from which a shard gets space. An operator has yet to see the dead letters."""
 FILLED_SHARE = 0.9
 """The fraction of tasks.history_bytes_max to which a shard's tasks are reduced once they exceed that limit."""
+PAGE_TASKS = 50
+"""How many tasks a sweep deletes at once. Each takes about half a millisecond of the event loop."""
 YOUNG_LEASES = 3
 """How long a finished task is safe from early deletion, in multiples of tasks.lease_s.
 
@@ -121,7 +123,7 @@ class Retention:
         ttl_ms = self._indexes.ttl_ms(index)
         young_ms = min(ttl_ms, round(1000 * YOUNG_LEASES * self._settings.lease_s))
         expired = ExpiredTasks()
-        page = tenant.scan(indexes.prefix_of(index), after)
+        page = tenant.scan(indexes.prefix_of(index), after, PAGE_TASKS)
         for stored in page:
             entry = IndexEntry.parse(tenant, stored.key)
             retained = Retained.parse(stored.value)
@@ -137,7 +139,7 @@ class Retention:
                 expired.task_ids.append(entry.task_id)
                 expired.relatives.update(self._deciding_ids(tenant, row))
                 expired.size_bytes += retained.size_bytes
-        if len(page) == PAGE_ROWS:
+        if len(page) == PAGE_TASKS:
             expired.after = page[-1].key
         return expired
 

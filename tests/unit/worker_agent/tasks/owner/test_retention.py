@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from copy import copy
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -19,6 +20,7 @@ from coordinator.common.model.scope import Scope
 from tests.support.drivers.owner import DAY_S, Fleet
 from worker_agent.cluster.state import bulk, writes
 from worker_agent.cluster.state.export import ShardExport
+from worker_agent.cluster.state.walks import WalkThrottle
 from worker_agent.tasks.owner import listing
 from worker_agent.tasks.owner.lifecycle import EXPIRED, FAILED, SUCCEEDED
 from worker_agent.tasks.owner.machine import Owner
@@ -278,3 +280,18 @@ def test_the_rows_of_tasks_are_hidden_but_backed_up(fleet: Fleet) -> None:
     assert bulk.list_users(state_pb2.ListUsersRequest(), rows, HASH_SPACE).users == []
     batches = ShardExport(rows, HASH_SPACE, lambda _: None).batches(0)
     assert [page.user for batch in batches for page in batch.users] == ["ann"]
+
+
+def test_a_sweep_deletes_few_tasks_at_a_time(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each call holds the event loop."""
+    fleet.attach()
+    for _ in range(120):
+        fleet.submit(user="ann")
+        fleet.finish()
+    retention = fleet.worker.owner.retention
+    delete = Mock(wraps=retention.delete_unneeded)
+    monkeypatch.setattr(retention, "delete_unneeded", delete)
+    monkeypatch.setattr(WalkThrottle, "step", AsyncMock())  # It needs an event loop.
+    fleet.sweep(2 * DAY_S)
+    assert not listed(fleet)
+    assert max(len(call.args[1]) for call in delete.call_args_list) <= 50
