@@ -20,7 +20,7 @@ from coordinator.common.rpc.retry import may_retry
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLink
 from coordinator.common.runtime.background import start_eagerly
-from coordinator.fleet.quotas.model import DEFAULT_TTL_S, LEDGER_KEY, OPERATIONS_MAX, TTL_S_MAX
+from coordinator.fleet.quotas.model import BATCH_OPERATIONS, DEFAULT_TTL_S, LEDGER_KEY, TTL_S_MAX
 from coordinator.fleet.quotas.policy import Amounts
 
 RETRY_S = 0.2
@@ -109,7 +109,7 @@ class LedgerRouter:
 
     async def _send_all(self) -> None:
         while self._queue:
-            self._sending = [self._queue.popleft() for _ in range(min(len(self._queue), OPERATIONS_MAX))]
+            self._sending = [self._queue.popleft() for _ in range(min(len(self._queue), BATCH_OPERATIONS))]
             try:
                 await self._send(self._sending)
             except CoordinatorError as error:

@@ -27,7 +27,7 @@ from coordinator.common.model import Clock, key_hash
 from coordinator.common.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, Overloaded
 from coordinator.common.runtime.background import start_eagerly
 from coordinator.common.runtime.grpc.errors import log_internal_error
-from coordinator.fleet.quotas.model import LEDGER_KEY, OPERATIONS_MAX
+from coordinator.fleet.quotas.model import BATCH_OPERATIONS, LEDGER_KEY
 from coordinator.fleet.quotas.policy_cache import PolicyCache
 from worker_agent.cluster.state.embedded import EmbeddedStore, locate_primary
 from worker_agent.cluster.state.interface import ShardHost
@@ -165,10 +165,10 @@ class LedgerHost:
             await asyncio.sleep(0)  # A tick without a commit never suspends, and heartbeats share this loop.
 
     def _take_calls(self) -> list[_Call]:
-        """Return as many of the waiting calls as fit one commit."""
-        calls = []
-        room = OPERATIONS_MAX
-        while self._calls and len(self._calls[0].requests) <= room:
+        """Return as many of the waiting calls as fit one tick. A larger call gets a tick of its own."""
+        calls: list[_Call] = []
+        room = BATCH_OPERATIONS
+        while self._calls and (not calls or len(self._calls[0].requests) <= room):
             call = self._calls.popleft()
             if not call.reply.cancelled():
                 calls.append(call)

@@ -88,3 +88,20 @@ async def test_a_refused_settlement_is_not_retried(ledger: Ledger) -> None:
         await ledger.router.apply(QuotaOperation(reservation_id="a", settle=SettleQuota(used={"tokens": 5})))
     await ledger.recover()
     assert ledger.applied == []
+
+
+async def test_a_burst_is_sent_in_small_calls(ledger: Ledger) -> None:
+    """The ledger applies a whole call without yielding."""
+    ledger.error = None
+    sizes = []
+
+    async def apply(request: ApplyQuotaRequest, **options: Any) -> ApplyQuotaResponse:
+        sizes.append(len(request.operations))
+        await asyncio.sleep(0.01)
+        return await ledger._apply(request)
+
+    ledger.link.quotas.ApplyQuota = apply
+    ledger.link.channel.unary_unary.return_value = apply
+    await asyncio.gather(*(ledger.router.reserve(ReserveQuota()) for _ in range(1000)))
+    assert len(ledger.applied) == 1000
+    assert max(sizes) == 200
