@@ -153,19 +153,29 @@ async def read_log(ctx: Context, size: int) -> int:
 
 
 @app.task
-async def cache(ctx: Context, size: int) -> int:
+async def cache_set(ctx: Context, size: int) -> int:
     for number in range(size):
         await ctx.cache.set(str(number), SENTENCE)
-    return [await ctx.cache.get(str(number)) for number in range(size)].count(SENTENCE)
+    return size
+
+
+@app.task
+async def cache_load(ctx: Context, size: int) -> int:
+    return len([await ctx.cache.get_or_load(str(number), one) for number in range(size)])
 
 
 # Threads
 
 
 @app.task(serial="thread", summarize=False)
-async def chat(ctx: Context, message: str) -> str:
-    await ctx.history()
+async def chat(message: str) -> str:
     return SENTENCE
+
+
+@app.task
+async def history(ctx: Context, size: int) -> int:
+    assert await ctx.threads.get(THREAD).history()
+    return size
 
 
 @app.task

@@ -29,6 +29,8 @@ class Feature:
     """Whether a case can be used again, also by other features with the same `prepare`."""
     python: Operation | None = None
     """Runs with each of the two clients."""
+    is_async_only: bool = False
+    """Whether `python` makes concurrent calls, which one thread of the blocking client cannot."""
     http: Operation | None = None
     cli: str = ""
     """The arguments of `clusterctl`, in which `{0}` is the case."""

@@ -35,7 +35,7 @@ def interfaces_of(feature: Feature) -> list[str]:
     """Return the names of the interfaces that offer a feature."""
     offers = {
         "async": feature.python,
-        "blocking": feature.python,
+        "blocking": feature.python and not feature.is_async_only,
         "http": feature.http,
         "cli": feature.cli,
         "process": feature.is_process_measured,

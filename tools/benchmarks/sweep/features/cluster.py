@@ -71,6 +71,7 @@ FEATURES = (
         python=lambda case: done(case.client.queues.list()),
         cli="queues list",
     ),
+    Feature("quota-spend", 100, "users", python=spend, is_async_only=True),
     Feature(
         "usage",
         100,

@@ -60,7 +60,7 @@ FEATURES = (
     Feature("state-get", 30, "calls", write_keys, only_reads=True, python=get_each, handler="get_keys"),
     Feature("state-write", 90, "keys", python=write_keys, handler="put_keys"),
     Feature("state-delete", 90, "keys", write_keys, python=delete_keys, handler="delete_keys"),
-    Feature("state-transactions", 20, "transactions", handler="transactions"),
+    Feature("state-transactions", 10, "transactions", handler="transactions"),
     Feature(
         "state-read",
         100,
@@ -93,5 +93,6 @@ FEATURES = (
         cli="state log {0.user} log --limit {0.size}",
         handler="read_log",
     ),
-    Feature("cache", 50, "keys", handler="cache"),
+    Feature("cache-set", 20, "keys", handler="cache_set"),
+    Feature("cache-load", 20, "keys", handler="cache_load"),
 )

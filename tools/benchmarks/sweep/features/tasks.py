@@ -169,7 +169,7 @@ ECHO = "tasks submit echo --user {0.user} --args {0.text} --wait"
 FEATURES = (
     Feature("tasks-run", 50, "tasks", python=run_many),
     Feature("tasks-run", 15, "tasks", http=post_many),
-    Feature("tasks-submit", 100, "tasks", python=submit_delayed, handler="delayed_children"),
+    Feature("tasks-submit", 100, "tasks", python=submit_delayed),
     Feature(
         "tasks-list",
         500,
@@ -180,8 +180,8 @@ FEATURES = (
         cli="tasks list --user {0.user} --limit {0.size}",
     ),
     Feature("tasks-list", 100, "tasks", submit_delayed, only_reads=True, http=get_tasks),
-    Feature("tasks-records", 5000, "records", build_records, python=echo, http=post_echo, cli=ECHO),
-    Feature("tasks-text", 2000, "kB", build_text, python=echo, http=post_echo, cli=ECHO),
+    Feature("tasks-records", 2000, "records", build_records, python=echo, http=post_echo, cli=ECHO),
+    Feature("tasks-text", 1100, "kB", build_text, python=echo, http=post_echo, cli=ECHO),
     Feature("steps", 100, "steps", handler="steps"),
     Feature("steps-parallel", 200, "steps", handler="parallel_steps"),
     Feature("steps-replay", 100, "steps", handler="replay"),
@@ -207,6 +207,7 @@ FEATURES = (
         cli="tasks logs {0.task_ids[0]}",
     ),
     Feature("children", 200, "children", handler="children"),
+    Feature("children-delayed", 50, "children", handler="delayed_children"),
     Feature("signals", 10, "signals", python=signal, http=post_signals),
     Feature(
         "stream",

@@ -101,7 +101,7 @@ FEATURES = (
     ),
     Feature(
         "threads-attachment",
-        2000,
+        500,
         "kB",
         python=lambda case: post(case, SENTENCE, attachment(case)),
         http=lambda case: post_http(case, SENTENCE, attachment(case)),
@@ -118,6 +118,7 @@ FEATURES = (
         cli=f"threads show {THREAD} --user {{0.user}} --limit {{0.size}}",
         handler="read_thread",
     ),
+    Feature("threads-history", 100, "messages", say, only_reads=True, handler="history"),
     Feature("threads-follow", 100, "messages", say, only_reads=True, python=follow),
     Feature(
         "threads-search",
