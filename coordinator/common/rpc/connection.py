@@ -21,8 +21,8 @@ from coordinator.common.rpc.loop_thread import LoopThread
 from coordinator.common.rpc.masters import Masters
 from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLinks
+from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import Credentials
-from coordinator.common.tls.identity import Role
 
 
 class Connection:

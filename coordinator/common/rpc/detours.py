@@ -21,8 +21,8 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.rpc.channels import channel_options, is_connected
 from coordinator.common.rpc.relaying import copy_both_ways, loopback_port
 from coordinator.common.runtime.background import BackgroundTasks
+from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import Credentials, open_channel
-from coordinator.common.tls.identity import Role
 
 PROBE_S = 1.0
 CANDIDATES_MAX = 3

@@ -24,8 +24,8 @@ from coordinator.common.rpc.forks import check_not_forked
 from coordinator.common.rpc.state.pipeline import Pipeline
 from coordinator.common.rpc.state.types import Message
 from coordinator.common.runtime.background import BackgroundTasks
+from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import Credentials, open_channel
-from coordinator.common.tls.identity import Role
 
 if TYPE_CHECKING:
     from coordinator.api.v1 import dispatch_pb2_grpc, launch_pb2_grpc, quota_pb2_grpc, schedule_pb2_grpc, task_pb2_grpc

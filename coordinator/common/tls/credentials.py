@@ -5,8 +5,6 @@ Where a function takes `Credentials | None`, None means plaintext. Daemons use p
 
 Replaced files take effect without a restart. Servers use them from the next handshake. A gRPC channel cannot change its
 certificate, so connection pools open a new one when `generation` changes.
-
-`certificates` and `policy` are imported where they are used, because a client with a sound certificate needs neither.
 """
 
 from __future__ import annotations
@@ -20,7 +18,6 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -29,14 +26,23 @@ from grpc import aio
 
 from coordinator.common.model import WallMs
 from coordinator.common.model.errors import ConfigError
+from coordinator.common.runtime.accounts import check_access
 from coordinator.common.tls import tls
-from coordinator.common.tls.identity import CertificateFiles, Identity, Role, id_dns_name, id_space, leaf_files
-from coordinator.common.tls.own_certificate import identity_if_sound
+from coordinator.common.tls.certificates import (
+    CertificateFiles,
+    Identity,
+    Role,
+    describe,
+    id_dns_name,
+    id_space,
+    leaf_files,
+    split_bundle,
+)
+from coordinator.common.tls.policy import AccessRules, Peer, is_trusted, parse_peer
 
 if TYPE_CHECKING:
     from coordinator.common.config.client import ClientConfig
     from coordinator.common.config.settings import ClusterConfig
-    from coordinator.common.tls.policy import AccessRules, Peer
 
 PLAINTEXT = "plaintext"
 POLL_S = 1.0
@@ -49,12 +55,15 @@ _server_credentials: list[grpc.ServerCredentials] = []
 """gRPC's threads call into these objects, but the asyncio server keeps no reference to them."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class LoadedFiles:
     """The contents of a set of certificate files at one time."""
 
     pem: tuple[bytes, bytes, bytes] = field(repr=False)
     """(CA, key, certificate)."""
+    bundle: bytes
+    """The trusted CAs as normalized PEM."""
+    leaf: Peer
     server_context: ssl.SSLContext
     client_context: ssl.SSLContext
 
@@ -63,27 +72,10 @@ class LoadedFiles:
         """Read the files. Raises ConfigError if they are invalid or the key does not match."""
         pem = tls.read_pem(files)
         contexts = tls.server_context(files), tls.client_context(files)
-        if pem != tls.read_pem(files):
-            raise _invalid(files)
-        return cls(pem, *contexts)
-
-    @cached_property
-    def bundle(self) -> bytes:
-        """The trusted CAs as normalized PEM."""
-        from coordinator.common.tls.certificates import split_bundle
-
-        return b"".join(split_bundle(self.pem[0]))
-
-    @cached_property
-    def leaf(self) -> Peer:
-        """The certificate, as peers see it."""
-        from coordinator.common.tls.policy import parse_peer
-
-        return parse_peer(self.pem[2])
-
-
-def _invalid(files: CertificateFiles) -> ConfigError:
-    return ConfigError([f"{files.certificate}: is invalid or changed while it was read; check the files"])
+        with suppress(ValueError):
+            if pem == tls.read_pem(files):
+                return cls(pem, b"".join(split_bundle(pem[0])), parse_peer(pem[2]), *contexts)
+        raise ConfigError([f"{files.certificate}: is invalid or changed while it was read; check the files"])
 
 
 @dataclass
@@ -98,18 +90,12 @@ class Credentials:
         # By the time a channel opens, the files may be gone or the working directory may differ.
         self.loaded = LoadedFiles.read(files)
         self.paths = CertificateFiles(files.ca.absolute(), files.certificate.absolute(), files.key.absolute())
+        self.policy = AccessRules()
         self._generation = 0
         self._poll_at_s = time.monotonic() + POLL_S
 
     def __reduce__(self) -> tuple[type[Credentials], tuple[Identity, CertificateFiles]]:
         return Credentials, (self.identity, self.paths)  # TLS contexts cannot be pickled.
-
-    @cached_property
-    def policy(self) -> AccessRules:
-        """The rules for peers. They are empty until a daemon assigns those of its cluster."""
-        from coordinator.common.tls.policy import AccessRules
-
-        return AccessRules()
 
     @property
     def expires_ms(self) -> WallMs:
@@ -121,7 +107,7 @@ class Credentials:
         if tls.read_pem(self.paths) == self.loaded.pem:
             return False
         loaded = load(self.paths, self.identity.cluster, self.identity.role, self.identity.id).loaded
-        if not loaded.leaf.is_signed_by(loaded.bundle):
+        if not is_trusted(loaded.leaf, loaded.bundle):
             raise ConfigError([f"{self.files.certificate}: not signed by a CA in {self.files.ca}; replace both"])
         self.loaded = loaded
         self._generation += 1
@@ -143,7 +129,7 @@ class Credentials:
         """Return why a certificate that passed the TLS handshake is refused now, or ""."""
         if self.policy.is_revoked(peer):
             reason = "was revoked"
-        elif not peer.is_signed_by(self.loaded.bundle):
+        elif not is_trusted(peer, self.loaded.bundle):
             reason = "is from a retired CA"
         else:
             return ""
@@ -212,8 +198,6 @@ def load(files: CertificateFiles, cluster: str = "", role: Role | None = None, i
 
     Raises ConfigError if the files are unreadable, invalid, expired or for another identity.
     """
-    from coordinator.common.tls.certificates import describe
-
     info = describe(files.certificate)
     if info.identity is None:
         raise ConfigError([f"{files.certificate}: certificate has no role; create it with `clusterctl certs issue`"])
@@ -232,19 +216,11 @@ def load(files: CertificateFiles, cluster: str = "", role: Role | None = None, i
     if info.expires_soon(now):
         days = (info.valid_until - now).days
         _log.warning("%s expires in %d days; renew it with %s", files.certificate, days, renew)
-    credentials = Credentials(found, files)
-    try:
-        _ = credentials.loaded.leaf, credentials.loaded.bundle  # A daemon must not first parse them in a handshake.
-    except ValueError:
-        raise _invalid(files) from None
-    return credentials
+    return Credentials(found, files)
 
 
 def daemon_credentials(config: ClusterConfig, role: Role, daemon_id: str) -> Credentials | None:
     """Load a daemon's credentials. In plaintext mode, warn and return None. Raises ConfigError or WrongAccount."""
-    from coordinator.common.runtime.accounts import check_access
-    from coordinator.common.tls.certificates import describe
-
     if config.security.mode == PLAINTEXT:
         _log.warning(
             'security.mode is "plaintext": anyone who can connect has full access to the cluster; '
@@ -285,11 +261,7 @@ def load_credentials(directory: str | os.PathLike[str], name: str = "", cluster:
     if len(chosen) > 1:
         raise ConfigError([f"{directory}: found {names}; select one with --as NAME"])
     role, _, identifier = chosen[0].stem.partition("-")
-    files = leaf_files(directory, Role(role), identifier)
-    identity = identity_if_sound(files)
-    if identity is not None and cluster in ("", identity.cluster):
-        return Credentials(identity, files)
-    return load(files, cluster)  # It explains what is wrong.
+    return load(leaf_files(directory, Role(role), identifier), cluster)
 
 
 def client_credentials(

@@ -9,8 +9,8 @@ import contextlib
 import socket
 import ssl
 
+from coordinator.common.tls.certificates import Role, role_dns_name
 from coordinator.common.tls.credentials import Credentials
-from coordinator.common.tls.identity import Role, role_dns_name
 from coordinator.common.tls.tls import reason_of
 
 PROBE_TIMEOUT_S = 1.0

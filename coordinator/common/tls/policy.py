@@ -34,10 +34,6 @@ class Peer:
         """The holder, as "ROLE/ID"."""
         return f"{self.identity.role.value}/{self.identity.id}" if self.identity else "anonymous"
 
-    def is_signed_by(self, bundle: bytes) -> bool:
-        """Return whether one of the CAs in a PEM bundle signed the certificate."""
-        return is_trusted(self, bundle)
-
 
 @lru_cache(CACHE_SIZE)
 def parse_peer(encoded: bytes) -> Peer:

@@ -9,7 +9,7 @@ import ssl
 from collections.abc import Iterable, Mapping
 
 from coordinator.common.model.errors import ConfigError
-from coordinator.common.tls.identity import CertificateFiles, Identity, Role, parse_identity, role_dns_name
+from coordinator.common.tls.certificates import CertificateFiles, Identity, Role, parse_identity, role_dns_name
 
 
 def server_context(files: CertificateFiles) -> ssl.SSLContext:

@@ -5,8 +5,6 @@ import subprocess
 import sys
 
 import coordinator.client
-from coordinator.common.tls.identity import Role
-from coordinator.common.tls.provision import ensure
 from tests.integration.coordinator.cli.test_state_cli import CONFIG
 from tests.support.fakes.cluster import cluster, one_shard
 
@@ -17,10 +15,9 @@ UNUSED_BY_STATE = {
     "coordinator.apps",
     "coordinator.core",
     "coordinator.fleet",
-    "cryptography",
     "ctypes",
 }
-OWN_MODULES_MAX = 105
+OWN_MODULES_MAX = 115
 """How many of our modules `state get` may import."""
 LIGHT_COMMANDS = """
     alerts, blobs, bottlenecks, capacity, certs, channels, chat, connections, cron list, events, machines, masters,
@@ -55,17 +52,6 @@ async def test_state_get_imports_few_modules(tmp_path):
     assert row.split() == ["name", "1", "3", "Ann"]
     assert not modules & (SLOW | UNUSED_BY_STATE)
     assert len([name for name in modules if name.startswith("coordinator")]) <= OWN_MODULES_MAX
-
-
-def test_a_sound_certificate_loads_without_cryptography(tmp_path):
-    """The `ssl` module alone finds the holder of a client's certificate."""
-    ensure(tmp_path, "fleet", [(Role.OPERATOR, "ann")])
-    code = (
-        "import sys; from coordinator.client import load_credentials;"
-        "print(load_credentials(sys.argv[1], cluster='fleet').identity.uri, 'cryptography' in sys.modules)"
-    )
-    output = subprocess.check_output([sys.executable, "-c", code, tmp_path], text=True)
-    assert output.split() == ["coordinator://fleet/operator/ann", "False"]
 
 
 def test_everyday_commands_import_no_slow_library():
