@@ -46,12 +46,14 @@ class LoopBudget:
         self._waiters: list[tuple[int, asyncio.Future[None]]] = []
 
     async def wait(self) -> None:
-        """Wait for an iteration that has time left. Does not yield if this one has."""
+        """Wait for an iteration that has time left. Does not yield if this one has, and no other task waits."""
         ticket = next(self._tickets)
-        while not self.has_time():
+        may_continue = not self._waiters and self.has_time()
+        while not may_continue:
             waiter = asyncio.get_running_loop().create_future()
             heapq.heappush(self._waiters, (ticket, waiter))
             await waiter
+            may_continue = self.has_time()
 
     async def slices[T](self, items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
         """Yield consecutive slices of `items`, and wait for time between them."""

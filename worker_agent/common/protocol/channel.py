@@ -18,6 +18,7 @@ import json
 import sys
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
 from functools import cache, partial
 from operator import methodcaller
 from typing import Any, get_args
@@ -154,7 +155,16 @@ class RuntimeChannel(FrameProtocol):
         finally:
             self.abort()
 
+    def abort(self, error: Exception | None = None) -> None:
+        self._backlog.clear()
+        super().abort(error)
+
     def connection_lost(self, error: Exception | None) -> None:
+        # The last messages of a process that has died may record a step, which must not run again.
+        received = list(self._backlog)
+        self._backlog.clear()
+        with suppress(ValueError, msgspec.DecodeError):
+            self._handle(received)
         super().connection_lost(error)
         if not self._closed.done():
             self._closed.set_result(None)
@@ -180,7 +190,6 @@ class RuntimeChannel(FrameProtocol):
     def _work_off(self) -> None:
         """Handle the next messages of the backlog."""
         if self.is_closed:
-            self._backlog.clear()
             return
         messages = [self._backlog.popleft() for _ in range(min(self._burst_max, len(self._backlog)))]
         self._burst_left = self._burst_max - len(messages)

@@ -44,6 +44,8 @@ class Awaits:
         message = self._watch_message(attempt, task_id)
         if len(attempt.awaited) >= AWAITED_MAX:
             raise QueueFull(f"the task awaits {AWAITED_MAX} results at once; wait for some of them first")
+        if not attempt.awaited:  # The tasks whose number has delayed the next poll have all ended.
+            attempt.recheck_paused_until_s = -math.inf
         if number not in attempt.awaited_by_number:  # The instance repeats its open requests after a `reclaim`.
             attempt.awaited_by_number[number] = task_id
             attempt.awaited.setdefault(task_id, []).append(number)

@@ -47,6 +47,24 @@ async def test_timers_run_between_tasks_that_became_ready_together() -> None:
     assert order == ["work", "timer", "work", "work", "work"]
 
 
+async def test_a_newcomer_does_not_overtake_tasks_that_wait_for_the_budget() -> None:
+    """More of them wait than one iteration resumes, so it has time left when the newcomer arrives."""
+    budget, order = LoopBudget(), list[int]()
+
+    async def work(number: int) -> None:
+        await budget.wait()
+        order.append(number)
+        if number == 0:
+            block(BUDGET_S)
+        if number == 1:
+            tasks.append(asyncio.Task(work(len(tasks)), loop=asyncio.get_running_loop(), eager_start=True))
+
+    tasks = [asyncio.create_task(work(number)) for number in range(200)]
+    await asyncio.wait(tasks)
+    await tasks[-1]
+    assert order == list(range(201))
+
+
 @pytest.mark.parametrize(("has_exemptions", "expected"), [(False, range(17, 32)), (True, range(64, 100))])
 async def test_a_late_loop_accepts_few_connections_unless_exempt(has_exemptions: bool, expected: range) -> None:
     """A flood stays in the kernel's backlog while the process is short of CPU time. Known callers get whole batches."""

@@ -138,6 +138,20 @@ async def test_a_burst_is_served_in_order_over_several_iterations(per_frame: int
     assert served == list(range(100))
 
 
+async def test_a_burst_is_served_although_a_reply_finds_the_other_end_closed() -> None:
+    """A handler's last message before it dies may record a step."""
+    served = []
+
+    def serve_at_once(key, request):
+        served.append(int(request.key))
+        return resolved(None)
+
+    channel = RuntimeChannel(RuntimeRequest, None, serve_at_once, burst_max=8)
+    channel.on_frame(encode([(NOTE, each, 0, False, encode(ReadState(str(each)))) for each in range(100)]))
+    channel.connection_lost(BrokenPipeError())
+    assert served == list(range(100))
+
+
 async def test_the_end_of_a_connection_cancels_many_calls_over_several_iterations() -> None:
     """A handler that dies may have awaited thousands of children."""
     waits = []

@@ -155,7 +155,7 @@ def test_polls_of_many_children_are_rare_but_recover_a_lost_notice(
     fleet: Fleet, parent: Attempt, monkeypatch: pytest.MonkeyPatch, is_nested: bool
 ) -> None:
     """A grandparent's polls read them too, so they count towards its limit."""
-    monkeypatch.setattr(awaits, "POLLED_PER_S", 2, raising=False)
+    monkeypatch.setattr(awaits, "POLLED_PER_S", 2)
     if is_nested:
         fleet.attach("w2", names=("chat",))
         parent.ask(result_of=parent.child("chat"))
