@@ -21,7 +21,7 @@ from coordinator.common.model.keys import key_hash
 from coordinator.fleet.tasks.model import task_hash
 from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, reproduce, run_campaign
 from tests.sim.tasks.instance import Handler, Instance
-from tests.sim.tasks.scripts import POOL, USERS, Script
+from tests.sim.tasks.scripts import ERASED, POOL, USERS, Script
 from tests.sim.tasks.world import BUSY_S, World
 from worker_agent.tasks.executor.owners.holder import Held
 from worker_agent.tasks.owner.node import STALLED_S
@@ -57,6 +57,7 @@ class QuickBacklog(World):
             users = rng.sample((*USERS, ""), 2)
             for _ in range(30):
                 script = self.scripts.add("work", rng.choice(users), ("step", 0.01), is_cancelled=rng.random() < 0.1)
+                script.is_fragile = script.user == ERASED
                 self.at(at_s, partial(self.start, self._use, script))
 
 
