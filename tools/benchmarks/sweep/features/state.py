@@ -40,6 +40,10 @@ async def delete_keys(case: Case) -> None:
     await done(case.client.state.write(case.user, [Delete(name) for name in case.names()]))
 
 
+async def delete_prefix(case: Case) -> None:
+    case.check(await done(case.client.state.delete_prefix(case.user, "n")))
+
+
 async def put_and_get_value(case: Case) -> None:
     await done(case.client.state.put(case.user, "large", b"x" * 1000 * case.size))
     entry = await done(case.client.state.get(case.user, "large"))
@@ -60,6 +64,9 @@ FEATURES = (
     Feature("state-get", 30, "calls", write_keys, only_reads=True, python=get_each, handler="get_keys"),
     Feature("state-write", 90, "keys", python=write_keys, handler="put_keys"),
     Feature("state-delete", 90, "keys", write_keys, python=delete_keys, handler="delete_keys"),
+    Feature(
+        "state-delete-prefix", 500, "keys", write_keys, python=delete_prefix, cli="state delete {0.user} --prefix n"
+    ),
     Feature("state-transactions", 10, "transactions", handler="transactions"),
     Feature(
         "state-read",
