@@ -63,7 +63,7 @@ AMOUNT_MAX = 1e13
 USD_DIGITS = 10
 """One token can cost a hundred-millionth of a dollar."""
 OPERATIONS_MAX = 500
-"""Operations per call, and per commit of the ledger."""
+"""Operations per call."""
 BATCH_OPERATIONS = 200
 """Operations that a client sends, and that the ledger applies, together. They hold its event loop for about 40 ms."""
 DEFAULT_TTL_S = 60.0

@@ -243,6 +243,8 @@ class FollowStream:
             subscription = self.subscriptions.get(update.number)
             if subscription:
                 subscription.add(update)
+            elif not update.HasField("task"):  # One that came with a submission may have begun after its end.
+                self.request().ended.append(update.number)
 
     async def _watch(self) -> None:
         """Fail the subscriptions whose shard has a new primary. Return once the stream is unused or bypassed."""

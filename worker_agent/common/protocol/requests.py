@@ -22,10 +22,6 @@ Response = NewType("Response", object)
 """A result that mypy has checked against its request. Only `Request.respond` creates one."""
 
 
-HISTORY_AGE_S_MAX = 0.1
-"""The worker, and then the handler process, may each keep `Invocation.history` for this long before it is outdated."""
-
-
 class Request[R](msgspec.Struct, array_like=True, tag=True):
     """A call whose result has type R. Its fields have types that msgspec can validate."""
 
@@ -83,6 +79,8 @@ class Invocation(NamedTuple):
     """The list of the unset fields in `arguments`, if they are the result of a pipeline's previous stage."""
     history: str = ""
     """The answer to a `ReadThread` for the history of `thread`, if the owner has just sent it with the assignment."""
+    history_until_s: float = 0
+    """When `history` is outdated, on the host's monotonic clock."""
 
     @property
     def is_strict(self) -> bool:

@@ -154,7 +154,7 @@ class FollowStream:
         (caller,) = await self._identify([sent.credential], method)
         if self._is_closed:  # The peer sees that too, and subscribes again.
             return
-        if len(self._subscribers) > SUBSCRIPTIONS_MAX:
+        if len(self._subscribers) >= SUBSCRIPTIONS_MAX:
             caller = InvalidRequest(f"too many subscriptions; keep at most {SUBSCRIPTIONS_MAX} on one stream")
         self._subscribe(sent, caller, method)
 

@@ -113,7 +113,7 @@ class Intake:
         Raises:
             NotPrimary: The first submission has another owner. For any later one, this is only its outcome.
             Overloaded, TooFewReplicas: None was accepted.
-            OutcomeUnknown: The owner was discarded.
+            OutcomeUnknown: The owner was discarded. It may have stored only the first part of a large batch.
         """
         tasks = list(request.tasks)
         if not tasks:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import time
 
 from msgspec.structs import asdict
 
@@ -12,11 +13,13 @@ from coordinator.common.model.errors import InvalidRequest, QuotaExceeded, Refus
 from coordinator.common.model.unset_lists import split_unset
 from coordinator.fleet.tasks import differences, model
 from worker_agent.common.protocol.commands import HandlerResult
-from worker_agent.common.protocol.requests import HISTORY_AGE_S_MAX, Invocation
+from worker_agent.common.protocol.requests import Invocation
 from worker_agent.errors import user_facing
 from worker_agent.tasks.quotas.attempt import AttemptQuotas, BudgetSpent
 from worker_agent.tasks.quotas.instance import InstanceFull
 
+HISTORY_AGE_S_MAX = 0.1
+"""For how long after its arrival the history in an assignment may be used, in place of a new read."""
 PATIENCE_S = 3.0
 """How long a replay waits for the handler to repeat a recorded call before the task is paused."""
 _LATE_CHILD_ERRORS = ("WouldMissDeadline:", "TaskExpired:")
@@ -52,6 +55,7 @@ def invocation_of(assignment: TaskAssignment, app_version: str, *, age_s: float)
         current_cluster_version=assignment.current_cluster_version,
         unset_fields=assignment.unset_fields,
         history=history,
+        history_until_s=time.monotonic() + HISTORY_AGE_S_MAX - age_s,
     )
 
 

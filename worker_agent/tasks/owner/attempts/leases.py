@@ -257,7 +257,7 @@ class Leases:
         row = attempt.row
         task = row.task
         attempt.unsaved.write()
-        if not attempt.has_last_write or result.may_lack_steps:
+        if not attempt.has_last_write:
             effects.note_missing_writes(row)
         if attempt.is_start_pending:
             self._context.wants_group_commit = True

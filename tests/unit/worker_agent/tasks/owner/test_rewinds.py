@@ -281,6 +281,14 @@ def test_an_end_names_the_step_that_was_cut_off(chat: Chat, outcome: str, names:
     assert (end.effect_step_names, end.lists_effects, end.has_unlisted_effects) == (names, True, False)
 
 
+def test_a_refused_result_still_names_its_steps(chat: Chat) -> None:
+    """The user presses Stop just before the handler returns, and the step's name arrives with the result."""
+    turn = chat.start("work")
+    chat.fleet.on_task(Owner.cancel, turn.task_id)
+    turn.finish(write={"starting_steps": ["pay"]})
+    assert chat.read().events[-1].effect_step_names == ["pay"]
+
+
 def test_a_crash_may_hide_a_step(chat: Chat) -> None:
     """The instance says whether an announcement may have been lost."""
     chat.start("work").finish("CRASHED", is_final=True, may_lack_steps=True)
