@@ -13,7 +13,7 @@ import re
 import stat
 import sys
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Literal, NamedTuple
@@ -84,16 +84,16 @@ class Directory:
     @contextmanager
     def file(self, name: str, flags: int) -> Iterator[int]:
         """Open a regular file in this directory with the `os.open` flags, and yield its file descriptor."""
-        descriptor = self._open(name, flags, 0o600 if flags & (os.O_RDWR | os.O_WRONLY) else 0o400)
+        descriptor = self.open(name, flags)
         try:
-            mode = os.fstat(descriptor).st_mode
-            if stat.S_ISDIR(mode):
-                raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), name)
-            if not stat.S_ISREG(mode):
-                raise OSError(errno.ENXIO, "Not a regular file", name)
+            check_regular(os.fstat(descriptor), name)
             yield descriptor
         finally:
             os.close(descriptor)
+
+    def open(self, name: str, flags: int) -> int:
+        """Return a new descriptor for an entry of any kind but a link."""
+        return self._open(name, flags, 0o600 if flags & (os.O_RDWR | os.O_WRONLY) else 0o400)
 
     def close(self) -> None:
         """Close the directory's file descriptor, if it has one."""
@@ -112,6 +112,14 @@ class Directory:
             with suppress(NotImplementedError, ValueError):  # It has just become a link.
                 os.chmod(self.entry(name), mode, dir_fd=self.descriptor, follow_symlinks=not IS_POSIX)
             return attempt()
+
+
+def check_regular(status: os.stat_result, name: str) -> None:
+    """Raise OSError unless an entry is a regular file."""
+    if stat.S_ISDIR(status.st_mode):
+        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), name)
+    if not stat.S_ISREG(status.st_mode):
+        raise OSError(errno.ENXIO, "Not a regular file", name)
 
 
 def open_root(root: str) -> Directory:
@@ -150,11 +158,6 @@ class Cursor:
         """Return the open directory that holds a path, and the path's name in it."""
         directory, _, name = path.rpartition("/")
         return self.open(directory), name
-
-    def file(self, path: str, flags: int) -> AbstractContextManager[int]:
-        """See `Directory.file`."""
-        directory, name = self.locate(path)
-        return directory.file(name, flags)
 
     def close(self) -> None:
         """Close the directory that is open, if any."""

@@ -16,7 +16,7 @@ from worker_agent.runtime.workspace.watch import WHOLE_TREE, Watch
 
 PATH_BYTES_MAX = 1024
 WATCHED_FILES_MIN = 100
-"""A smaller tree is scanned in under a millisecond, and an account has only 128 inotify instances by default."""
+"""A smaller tree is scanned in under a millisecond, and inotify instances are scarce."""
 
 Listing = dict[str, os.stat_result]
 """The `lstat` result of everything in a tree, by relative path. A directory comes before its entries."""
@@ -39,12 +39,17 @@ class Inventory:
         self.watch = Watch(cursor.root)
         self._cursor = cursor
         self._may_start_watch = False
+        self._is_exposed = False
         self._children: dict[str, set[str]] = {}
         """The paths of the entries of each listed directory."""
         self._size_bytes = 0
 
-    def allow_watching(self) -> None:
-        """Watch the tree as soon as it is large. Nothing may have used it since it was listed."""
+    def allow_watching(self, *, is_exposed: bool) -> None:
+        """Watch the tree as soon as it is large. Nothing may have used it since it was listed.
+
+        With `is_exposed`, this process may lock its files. Closing one would release those locks, so none is opened.
+        """
+        self._is_exposed = is_exposed
         self._may_start_watch = True
         if self._start_watch():
             self.watch.add_unused(WHOLE_TREE, is_directory=True)
@@ -60,6 +65,8 @@ class Inventory:
 
     def update(self, limits: Limits) -> None:
         """List what may have changed. Raises WorkspaceTooLarge at the first entry beyond a limit."""
+        if self._is_exposed and self.watch.is_mostly_opened():  # These stay reported, so a scan is cheaper.
+            self.stop_watching()
         try:
             self._list_again(self.watch.take(), limits)
             if self._start_watch():
@@ -72,7 +79,7 @@ class Inventory:
         if not self._may_start_watch or len(self.listing) < WATCHED_FILES_MIN:
             return False
         self._may_start_watch = False  # If the kernel refuses, each new try would cost a scan.
-        self.watch.open()
+        self.watch.open(len(self.listing))
         return self.watch.is_open
 
     def _list_again(self, paths: set[str], limits: Limits) -> None:
@@ -124,9 +131,15 @@ class Inventory:
 
     def _watch_file(self, path: str) -> os.stat_result | None:
         """Watch a file, and return its status from then on. If it is gone, its directory reports that."""
-        with unless_gone(), self._cursor.file(path, os.O_RDONLY) as file:
-            self.watch.add_file(file, path)
-            return os.fstat(file)
+        with unless_gone():
+            directory, name = self._cursor.locate(path)
+            if self._is_exposed:
+                self.watch.add_entry(directory.descriptor, name, path)
+                status = directory.status(name)
+                return status if stat.S_ISREG(status.st_mode) else None
+            with directory.file(name, os.O_RDONLY) as file:
+                self.watch.add_file(file, path)
+                return os.fstat(file)
         return None
 
     def _forget(self, top: str) -> None:

@@ -18,14 +18,14 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
 from worker_agent.common.sandbox.disk import NO_SPACE_TEXT, measure_spare_bytes
 from worker_agent.errors import Outage
-from worker_agent.runtime.workspace import watch
+from worker_agent.runtime.workspace import descriptors, watch
 from worker_agent.runtime.workspace.beneath import IS_POSIX, Cursor, unless_gone
 from worker_agent.runtime.workspace.inventory import Inventory, Limits, Listing
 from worker_agent.runtime.workspace.manifest import CHUNK_BYTES, FileEntry, chunk_hash, stays_inside
@@ -81,6 +81,11 @@ class Tree:
         self._inventory = Inventory(self._cursor)
         self._finds_writers = False
 
+    def close_files(self) -> None:
+        """Close the descriptors that were set aside for an exposed tree, except for files that the handler has open."""
+        if self.is_exposed:
+            descriptors.close_unshared()
+
     def create_and_scan(self, limits: Limits) -> Listing:
         """Like `scan`, for a copy that is about to be restored. It may be new, or have been deleted meanwhile."""
         copy_directory = Path(self.path).parent
@@ -95,7 +100,7 @@ class Tree:
             return
         if self._is_altered:
             self.scan(limits)
-        self._inventory.allow_watching()
+        self._inventory.allow_watching(is_exposed=self.is_exposed)
         self._finds_writers = True
 
     def scan(self, limits: Limits) -> Listing:
@@ -173,7 +178,7 @@ class Tree:
 
     def read_chunk(self, path: str, index: int) -> bytes:
         """Return one chunk of a file, or nothing if the file is gone."""
-        with unless_gone(), self._cursor.file(path, os.O_RDONLY) as file:
+        with unless_gone(), self._open(path, os.O_RDONLY) as file:
             return _read_at(file, CHUNK_BYTES, index * CHUNK_BYTES)
         return b""
 
@@ -243,7 +248,7 @@ class Tree:
         self._is_altered = True
         present = self._unchanged(path, found) if found else ()
         self._known.pop(path, None)
-        with self._cursor.file(path, os.O_RDWR | os.O_CREAT) as file:
+        with self._open(path, os.O_RDWR | os.O_CREAT) as file:
             os.ftruncate(file, entry.size_bytes)
             if present is None:
                 present = tuple(chunk_hash(data) for data in _chunks(file, entry.size_bytes))
@@ -262,7 +267,7 @@ class Tree:
         with self.operation():
             for chunk, data in chunks.items():
                 for path, offset in missing[chunk]:
-                    with self._cursor.file(path, os.O_RDWR) as file:
+                    with self._open(path, os.O_RDWR) as file:
                         os.lseek(file, offset, os.SEEK_SET)
                         written = 0
                         while written < len(data):
@@ -271,12 +276,13 @@ class Tree:
     def finish(self, files: Mapping[str, FileEntry]) -> None:
         """Set the mode and mtime of restored files, and cache their chunk hashes."""
         written = {}
+        self.close_files()  # A file that is open for writing cannot be executed, and would have to be flushed.
         with self.operation():
             for path, entry in files.items():
                 if sys.platform == "win32":
                     os.utime(os.path.join(self.path, path), ns=(entry.modified_ns, entry.modified_ns))
                     continue
-                with self._cursor.file(path, os.O_RDONLY) as file:
+                with self._open(path, os.O_RDONLY) as file:
                     os.fchmod(file, entry.mode)
                     os.utime(file, ns=(entry.modified_ns, entry.modified_ns))
                     self._flush_mappings(file, path)
@@ -292,6 +298,12 @@ class Tree:
             yield
         finally:
             self._cursor.close()
+
+    def _open(self, path: str, flags: int) -> AbstractContextManager[int]:
+        directory, name = self._cursor.locate(path)
+        if self.is_exposed and IS_POSIX:
+            return descriptors.shared_file(directory, name, flags)
+        return directory.file(name, flags)
 
     def _check_exists(self) -> None:
         """Raise OSError if the whole copy has been deleted, so that this is not stored as a deletion of its files."""
@@ -328,7 +340,7 @@ class Tree:
         self, path: str, listed: os.stat_result, now_ns: int, entries: dict[str, FileEntry]
     ) -> Iterator[tuple[str, bytes]]:
         self._known.pop(path, None)
-        with self._cursor.file(path, os.O_RDONLY) as file:
+        with self._open(path, os.O_RDONLY) as file:
             self._flush_mappings(file, path)
             status = os.fstat(file)
             chunks = []

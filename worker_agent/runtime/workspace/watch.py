@@ -6,8 +6,8 @@ The invariant: once a file or directory has been added, no change to it goes unr
    returns, so none is late. Libraries such as watchfiles deliver them through a thread, and drop the overflow event.
 2. Each file has a watch of its own. Its directory's would miss a write through a hard link.
 3. A write through `mmap` causes no event, but needs an open file. So a file is reported when it is opened, and then
-   each time until nobody has it open for writing.
-4. If the queue overflows, or the kernel refuses a watch, the whole tree is reported.
+   each time until `add_file` finds that nobody has it open for writing.
+4. If the queue overflows, or no watch is left (allowance.py), the whole tree is reported.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import sys
 from collections import defaultdict
 
 from worker_agent.common.process.restrictions import kernel
+from worker_agent.runtime.workspace.allowance import Allowance
 
 WHOLE_TREE = ""
 """The path of the root. A reported path stands for everything beneath it too."""
@@ -28,6 +29,7 @@ _EXT4, _XFS, _BTRFS = 0xEF53, 0x58465342, 0x9123683E
 _MODIFY, _ATTRIB, _CLOSE_WRITE, _OPEN = 0x2, 0x4, 0x8, 0x20
 _MOVED_FROM, _MOVED_TO, _CREATE, _DELETE = 0x40, 0x80, 0x100, 0x200
 _OVERFLOW, _IGNORED = 0x4000, 0x8000
+_DONT_FOLLOW = 0x2000000
 _NAME_EVENTS = _MOVED_FROM | _MOVED_TO | _CREATE | _DELETE
 _DIRECTORY_EVENTS = _NAME_EVENTS | _ATTRIB
 _FILE_EVENTS = _MODIFY | _ATTRIB | _CLOSE_WRITE | _OPEN
@@ -61,6 +63,7 @@ class Watch:
     def __init__(self, root: str) -> None:
         self._root = root
         self._descriptor: int | None = None
+        self._allowance = Allowance()
         self._parent_number: int | None = None
         """The watch on the root's parent, which shows whether the root itself is replaced."""
         self._paths = defaultdict[int, set[str]](set)
@@ -68,15 +71,18 @@ class Watch:
         self._changed: set[str] = set()
         self._opened: set[int] = set()
         """The watches whose files may be open for writing."""
+        self._opened_before: set[int] = set()
+        """What `_opened` held at the last `take`."""
 
     @property
     def is_open(self) -> bool:
         """Whether it watches."""
         return self._descriptor is not None
 
-    def open(self) -> None:
-        """Begin to watch. It stays closed if the account has no inotify instance left."""
+    def open(self, entries: int) -> None:
+        """Begin to watch a tree of this many entries. It stays closed if the account cannot spare the watches."""
         try:
+            self._allowance.extend(entries + 2)  # The root and its parent are watched too.
             self._descriptor = kernel.create_inotify()
             self._parent_number = kernel.add_watch(self._descriptor, os.path.dirname(self._root), _NAME_EVENTS)
         except OSError:
@@ -88,6 +94,8 @@ class Watch:
             os.close(self._descriptor)
             self._descriptor = None
         self._paths.clear()
+        self._opened.clear()
+        self._allowance.release()
 
     def add_unused(self, path: str, *, is_directory: bool) -> None:
         """Watch a file or directory that nothing has opened or changed since it was listed."""
@@ -96,6 +104,14 @@ class Watch:
     def add_directory(self, descriptor: int | None, path: str) -> None:
         """Watch an open directory. List it afterwards."""
         self._add(f"/proc/self/fd/{descriptor}", path, _DIRECTORY_EVENTS)
+
+    def add_entry(self, directory: int | None, name: str, path: str) -> None:
+        """Watch a file in an open directory, without opening the file. Examine it afterwards."""
+        count = len(self._paths)
+        number = self._add(f"/proc/self/fd/{directory}/{name}", path, _FILE_EVENTS | _DONT_FOLLOW)
+        is_new = len(self._paths) > count
+        if number is not None and (is_new or number in self._opened_before):
+            self._opened.add(number)
 
     def add_file(self, descriptor: int, path: str) -> bool:
         """Watch a file that is open for reading, and return whether it may have a writer. Examine it afterwards."""
@@ -111,6 +127,10 @@ class Watch:
             self._opened.discard(number)
         return has_writer
 
+    def is_mostly_opened(self) -> bool:
+        """Return whether over half of what is watched may be open for writing."""
+        return len(self._opened) > len(self._paths) // 2
+
     def is_quiet(self) -> bool:
         """Return whether `take` would certainly return nothing."""
         return self.is_open and not self._changed and not self._opened and not self._read()
@@ -124,6 +144,7 @@ class Watch:
         for number in self._opened:
             paths.update(self._paths.get(number, ()))
         self._changed = set()
+        self._opened_before = self._opened
         self._opened = set()
         return paths
 
@@ -131,11 +152,16 @@ class Watch:
         if self._descriptor is None:
             return None
         try:
+            watches = len(self._paths) + 2  # With this one, and that of the root's parent.
+            if watches > self._allowance.watches_max:
+                self._allowance.extend(watches)
             number = kernel.add_watch(self._descriptor, target, events)
         except OSError as error:
+            if error.errno == errno.ENOENT and events & _DONT_FOLLOW:  # It is gone, which its directory reports.
+                return None
             if error.errno == errno.EACCES:  # Opening it gives its owner the permission back.
                 self._changed.add(path)
-            else:  # Usually the account's limit. Others need the watches more than a tree that is scanned anyway.
+            else:  # Usually no watch is left. Others need the watches more than a tree that is scanned anyway.
                 self.close()
             return None
         self._paths[number].add(path)
@@ -162,6 +188,7 @@ class Watch:
     def _on_event(self, number: int, mask: int, name: bytes) -> None:
         if mask & _OVERFLOW:
             self._changed.add(WHOLE_TREE)
+            self._opened.update(self._paths)
         elif number == self._parent_number:
             if os.fsdecode(name) == os.path.basename(self._root):
                 self._changed.add(WHOLE_TREE)

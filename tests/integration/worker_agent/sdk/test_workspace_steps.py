@@ -1,12 +1,18 @@
 """What steps record of the work of real programs, in a workspace that is large enough to be watched."""
 
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
 from dataclasses import replace
 
+import psutil
 import pytest
 
 from coordinator.common.config.sdk import SandboxSettings
 from coordinator.common.config.settings import ClusterConfig
-from worker_agent import App, Context, Step
+from worker_agent import App, BlockingContext, Context, Step
+from worker_agent.runtime.workspace.descriptors import BATCH_SIZE
 from worker_agent.runtime.workspace.inventory import WATCHED_FILES_MIN
 from worker_agent.testing import AppTester
 
@@ -17,6 +23,11 @@ for number, line in enumerate(sys.stdin.buffer):
     log.write(line)
     memory[number] = line[0]
     print(flush=True)
+"""
+READER = """import sqlite3, sys
+connection = sqlite3.connect(sys.argv[1])
+print(*connection.execute("select count(*) from t").fetchone())
+connection.close()
 """
 
 
@@ -56,3 +67,40 @@ async def test_a_retry_finds_what_commands_and_background_programs_have_written(
         with pytest.raises(RuntimeError):
             await tester.run("work", user="ann", task_id="task")
         assert await tester.run("work", user="ann", task_id="task") == ["a\nb\nc\n", "abc", "moved\n"]
+
+
+@pytest.mark.parametrize("files", [BATCH_SIZE, WATCHED_FILES_MIN], ids=["scanned", "watched"])
+async def test_an_open_database_keeps_its_locks_and_rows(files):
+    """Another process that reads it between steps does not take itself for the last user, and delete the log."""
+    app = App()
+    counts = []
+    descriptors = []
+
+    def count_descriptors(path):
+        return sum(each.path.startswith(str(path)) for each in psutil.Process().open_files())
+
+    @app.task
+    def work(ctx: BlockingContext) -> None:
+        def insert() -> None:
+            connection.execute("insert into t values (0)")
+            for number in range(files):
+                (path / str(number)).write_text(str(len(counts)))
+
+        def count() -> None:
+            counts.append(int(subprocess.check_output([sys.executable, "-S", "-c", READER, path / "a.db"])))
+            descriptors.append(count_descriptors(path / "a.db-wal"))
+
+        with (
+            ctx.workspace_path() as path,
+            closing(sqlite3.connect(path / "a.db", isolation_level=None, check_same_thread=False)) as connection,
+        ):
+            connection.executescript("pragma journal_mode = wal; create table if not exists t(x)")
+            for _ in range(3):
+                ctx.step(Step("insert", inputs=[]), insert)
+                ctx.step(Step("count", inputs=[]), count)
+        descriptors.append(count_descriptors(path))
+
+    async with AppTester(app) as tester:
+        await tester.run("work", user="ann")
+    assert counts == [1, 2, 3]
+    assert descriptors[:4] == [2, 2, 2, 0]  # SQLite's own, and one that every step uses again.

@@ -25,7 +25,9 @@ _SIGKILL = 9
 _CAPABILITY_VERSION_3 = 0x20080522
 _MFD_CLOEXEC = 1
 _IN_NONBLOCK, _IN_CLOEXEC = 0o4000, 0o2000000
-_F_SETSIG, _F_SETLEASE, _F_RDLCK, _F_UNLCK = 10, 1024, 0, 2
+_F_SETSIG, _F_OFD_GETLK, _F_SETLEASE = 10, 36, 1024
+_F_RDLCK, _F_WRLCK, _F_UNLCK = 0, 1, 2
+_FLOCK_BYTES = 32
 _SIGURG = 23
 _STATFS_BYTES_MAX = 256
 
@@ -128,11 +130,21 @@ def may_have_writer(descriptor: int) -> bool:
     waits for that, and causes a signal, which is therefore set to one that processes ignore.
     """
     assert _libc_with_gil
+    if _libc_with_gil.fcntl(descriptor, _F_SETSIG, _SIGURG):  # The default signal would end this process.
+        return True
     # `map` keeps the GIL between the calls. Otherwise a thread could take it, and wait for the lease while it holds it.
-    commands = (_F_SETSIG, _F_SETLEASE, _F_SETLEASE)
-    values = (_SIGURG, _F_RDLCK, _F_UNLCK)
-    _, lease_result, _ = list(map(_libc_with_gil.fcntl, [descriptor] * 3, commands, values, strict=True))
+    values = (_F_RDLCK, _F_UNLCK)
+    lease_result, _ = list(map(_libc_with_gil.fcntl, [descriptor] * 2, [_F_SETLEASE] * 2, values, strict=True))
     return bool(lease_result)
+
+
+def is_locked(descriptor: int) -> bool:
+    """Return whether any process, even this one, has a POSIX lock on a file. False if the kernel cannot tell."""
+    assert _libc_with_gil
+    lock = ctypes.create_string_buffer(struct.pack("h", _F_WRLCK), _FLOCK_BYTES)  # Zeros select the whole file.
+    # Keeping the GIL gives other threads the least time to lock the file before the caller acts on the answer.
+    has_failed = _libc_with_gil.fcntl(descriptor, _F_OFD_GETLK, lock)
+    return not has_failed and ctypes.c_short.from_buffer(lock).value != _F_UNLCK
 
 
 def join_namespaces(process_id: int, flags: int) -> None:

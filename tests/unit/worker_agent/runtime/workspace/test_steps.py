@@ -8,9 +8,10 @@ import os
 import random
 import shutil
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -18,7 +19,7 @@ from tests.unit.worker_agent.runtime.workspace.test_storage import SETTINGS, Wor
 from worker_agent import Step, WorkspaceTooLarge
 from worker_agent.common.process.restrictions import kernel
 from worker_agent.runtime.values.blobs import TaskBlobs
-from worker_agent.runtime.workspace import beneath, manifest, transfer, watch
+from worker_agent.runtime.workspace import allowance, beneath, descriptors, manifest, transfer, watch
 from worker_agent.sdk.internals import Internals
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux watches a workspace")
@@ -35,12 +36,14 @@ def fill(path, directories=DIRECTORIES):
 
 
 @pytest.fixture
-async def world(tmp_path):
+async def world(tmp_path, monkeypatch):
+    monkeypatch.setattr(allowance, "NAME_PREFIX", f"\0test/{os.getpid()}")  # Other tests may run meanwhile.
     if not watch.is_supported(str(tmp_path)):
         pytest.skip("this file system is always scanned")
     created = World(replace(SETTINGS, files_max=50_000))
     async with created.tester:
         await created.inside(fill)
+        created.path = await created.inside(Path)
         yield created
 
 
@@ -78,14 +81,15 @@ async def recorded(ctx):
     return await transfer.load(TaskBlobs(Internals(ctx).runtime, is_temporary=True), root, [])
 
 
-async def check_changes(world, changes):
+async def check_changes(world, changes, *, is_exposed=False):
     """Make each change that the generator makes before a `yield`, and compare what is recorded with the disk.
 
     Reading a file makes the watch report it, so the disk is read only after the snapshot, and the next one settles it.
     """
+    path = world.path
 
     async def body(ctx):
-        async with ctx.workspace_path() as path:
+        async with ctx.workspace_path() if is_exposed else ctx.workspace():
             await recorded(ctx)
             for _ in changes(path):
                 assert (await recorded(ctx)).entries == on_disk(path)
@@ -123,7 +127,7 @@ async def test_a_step_examines_only_the_files_that_it_touches(world, monkeypatch
 
     await world.run(body)
     assert counts[0] == counts[2] == (0, 0, 0)
-    assert counts[1] in [(1, 1, 1), (1, 2, 1), (1, 3, 1)]
+    assert counts[1] in [(2 if is_exposed else 1, encoded, 1) for encoded in (1, 2, 3)]
 
 
 async def test_a_workspace_that_grows_in_its_block_is_watched_from_then_on(world, monkeypatch):
@@ -142,7 +146,8 @@ async def test_a_workspace_that_grows_in_its_block_is_watched_from_then_on(world
     assert counts[0] == 0
 
 
-async def test_renamed_and_replaced_directories_stay_watched(world, tmp_path):
+@pytest.mark.parametrize("is_exposed", [False, True])
+async def test_renamed_and_replaced_directories_stay_watched(world, tmp_path, is_exposed):
     """Changes are recorded under the new name of a directory, in a new one, and in one that takes an old name."""
 
     def changes(path):
@@ -164,7 +169,7 @@ async def test_renamed_and_replaced_directories_stay_watched(world, tmp_path):
             yield path.mkdir()
             yield add_line(path / "again", "in a new root")
 
-    await check_changes(world, changes)
+    await check_changes(world, changes, is_exposed=is_exposed)
 
 
 async def test_a_write_through_a_hard_link_is_recorded(world, tmp_path):
@@ -182,7 +187,8 @@ async def test_a_write_through_a_hard_link_is_recorded(world, tmp_path):
     await check_changes(world, changes)
 
 
-async def test_each_write_through_a_mapping_is_recorded(world):
+@pytest.mark.parametrize("is_exposed", [False, True])
+async def test_each_write_through_a_mapping_is_recorded(world, is_exposed):
     """That holds for a page that is dirty already, and after the file's descriptor is closed."""
     libc = ctypes.CDLL(None)
     libc.mmap.restype = ctypes.c_void_p
@@ -197,7 +203,7 @@ async def test_each_write_through_a_mapping_is_recorded(world):
         ctypes.memset(address, ord("d"), 1)
         yield libc.munmap(ctypes.c_void_p(address), ctypes.c_size_t(1))
 
-    await check_changes(world, changes)
+    await check_changes(world, changes, is_exposed=is_exposed)
 
 
 async def test_changes_are_recorded_after_the_queue_has_overflowed(world):
@@ -335,3 +341,78 @@ async def test_a_step_that_exceeds_a_limit_fails_and_no_watch_outlives_its_block
         await world.run(body)
     await world.inside(os.listdir)
     assert instances() == before
+
+
+async def test_a_mapping_is_followed_without_opening_its_file_in_the_handlers_process(world, monkeypatch):
+    """Steps open no unchanged file of `workspace_path`, and still record a later write through its mapping."""
+    opens = count_calls(monkeypatch, beneath.Directory, "open")
+
+    async def body(ctx):
+        async with ctx.workspace_path() as path:
+            opens.clear()
+            with (path / "d0" / "f0").open("r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
+                await recorded(ctx)
+                await recorded(ctx)
+                assert not opens
+                for value in b"ab":
+                    memory[0] = value
+                    assert (await recorded(ctx)).entries["d0/f0"].chunks == (manifest.chunk_hash(memory[:]),)
+
+    await world.run(body)
+
+
+async def test_workspaces_leave_half_of_the_instances_and_watches(world, monkeypatch):
+    """A tree that does not fit takes nothing, one that outgrows the rest gives all back, and closing makes room."""
+    limits = {"max_user_instances": 128, "max_user_watches": 1280}
+    monkeypatch.setattr(allowance, "read_limit", limits.get)
+    added = count_calls(monkeypatch, kernel, "add_watch")
+
+    with ExitStack() as stack:
+
+        def opened(entries):
+            created = watch.Watch(str(world.path))
+            stack.callback(created.close)
+            created.open(entries)
+            return created
+
+        assert not opened(640).is_open
+        assert not added
+        first = opened(600)
+        assert first.is_open
+        assert not opened(100).is_open
+        growing = opened(1)
+        for number in range(FILES_PER_DIRECTORY):
+            assert growing.is_open
+            growing.add_unused(f"d0/f{number}", is_directory=False)
+        assert not growing.is_open
+        first.close()
+        limits["max_user_instances"] = 6
+        assert [opened(1).is_open for _ in range(4)] == [True, True, True, False]
+
+
+def test_a_lock_that_is_taken_while_descriptors_are_listed_is_kept(tmp_path, monkeypatch):
+    """The descriptor that was set aside stays open until the file is unlocked."""
+    (tmp_path / "file").touch()
+    directory = beneath.open_root(str(tmp_path))
+    with closing(directory), descriptors.shared_file(directory, "file", os.O_RDONLY) as idle:
+        assert not kernel.is_locked(idle)
+    with (tmp_path / "file").open("w") as file, monkeypatch.context() as patch:
+        os.lockf(file.fileno(), os.F_LOCK, 0)
+        patch.setattr(os, "listdir", lambda _: [])
+        descriptors.close_unshared()
+        assert kernel.is_locked(idle)
+    descriptors.close_unshared()
+    assert idle not in descriptors._idle
+
+
+def test_no_lease_is_taken_if_its_signal_cannot_be_set(monkeypatch):
+    """The default signal would end the process, so the file counts as having a writer."""
+    commands = []
+
+    def refuse(descriptor, command, value):
+        commands.append(command)
+        return -1
+
+    monkeypatch.setattr(kernel, "_libc_with_gil", SimpleNamespace(fcntl=refuse))
+    assert kernel.may_have_writer(0)
+    assert commands == [kernel._F_SETSIG]
