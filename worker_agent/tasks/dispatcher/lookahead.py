@@ -46,7 +46,11 @@ class Lookahead:
         """Whether `claim` must run."""
 
     def on_end(self, *, duration_ms: int, now_s: float) -> None:
-        """Count an attempt that has ended while other tasks wait."""
+        """Update `size` and `is_due` at the end of an attempt, which counts only if other tasks wait."""
+        if not self._ready.lanes:
+            self.size = 0
+            self.is_due = False
+            return
         if duration_ms < 1000 * QUICK_S:
             self._quick_ends.add(now_s)
         count = round(QUICK_S * self._quick_ends.per_s(now_s))

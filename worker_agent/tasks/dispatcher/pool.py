@@ -231,10 +231,7 @@ class Pool:
         )
 
         self.meter.on_end(claim, result, duration_ms=duration_ms, now_ms=now_ms)
-        if self.ready.lanes:
-            self.lookahead.on_end(duration_ms=duration_ms, now_s=now_s)
-        else:
-            self.lookahead.size = 0
+        self.lookahead.on_end(duration_ms=duration_ms, now_s=now_s)
         entry.version = ""
         if has_succeeded:
             self.obstacles.note_recovery(entry.name, now_ms)

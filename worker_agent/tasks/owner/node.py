@@ -193,7 +193,7 @@ class TaskNode:
             if attempt_id in attempts:
                 self._on_stray(attempts[attempt_id])
             else:
-                self._revoke_unknown(instance, attempt_id, task_id)
+                self._on_unknown_stray(instance, attempt_id, task_id)
         for load in frame.loads:
             pool = self.dispatcher.pools.get(load.pool)
             if pool and pool.lookahead.size and load.free:
@@ -220,8 +220,8 @@ class TaskNode:
         if attempt.heard_at_s >= attempt.reclaimed_at_s + self._suspect_s:
             self.owner_of[attempt.tenant.shard].leases.reclaim(attempt)
 
-    def _revoke_unknown(self, instance: AttachedInstance, attempt_id: int, task_id: str) -> None:
-        """Revoke an attempt that is not current here, if its task's owner is here."""
+    def _on_unknown_stray(self, instance: AttachedInstance, attempt_id: int, task_id: str) -> None:
+        """Revoke an attempt that is not current, if its task's owner is here and is not searching for it."""
         try:
             owner = self.owner_at(task_hash(task_id))
         except TaskNotFound:  # The id is malformed.
@@ -230,7 +230,8 @@ class TaskNode:
             return
         current = owner.table.attempt_of(task_id)
         if current and current.id == attempt_id and current.row.candidates:
-            return  # The owner is searching for it, and may ask this instance next.
+            owner.leases.on_found(current, instance)
+            return
         revocation = OwnerMessage(attempt_id=attempt_id, revocation="the attempt is no longer current")
         owner.table.gate_of(task_id).later(instance.send, revocation)
 

@@ -5,10 +5,12 @@ which the owner may send that attempt at any time. ../../dispatcher/lookahead.py
 
 1. An assignment is sent only if a durable row has its id, and names its instance as the holder or as a candidate.
 2. The row that says RUNNING follows the assignment. All else that the attempt causes waits for it, even live output.
-3. A new owner cannot tell whether the task has started, so `Leases.search` asks the candidates in turn. The attempt
-   counts only if one of them has accepted it. Otherwise the task waits again, as if it had never been claimed.
-4. An owner claims a task ahead once at most, and never after a search. So a task that takes down its instance and its
-   owner together uses up its attempts like any other.
+3. A new owner cannot tell whether the task has started, so `Leases.search` asks the candidates in turn, all within
+   one lease. An instance that holds the attempt need not wait for its turn, because it lists the attempt as a stray.
+4. If all candidates deny it, the task waits again, as if it had never been claimed. If one cannot answer, the attempt
+   is lost, although it may not have started. So no two runs have the same number, and a task that takes down its
+   instance and its owner together uses up its attempts like any other.
+5. A task with a single attempt is never claimed ahead. Its handler may refuse to work in what looks like a second run.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ def claim_ahead(entry: LiveTask, *, context: OwnerContext, table: TaskTable) -> 
     offers = context.dispatcher.pools[entry.pool].routing.usable_for(entry).offers
     instances = [offer.instance for offer in offers if offer.status.slots]
     row = table.row_of(entry)
-    if not instances or row.task.thread:
+    if not instances or row.task.thread or row.task.attempts_max == 1:
         return
     row.task.pool = entry.pool
     row.attempt_id = new_attempt_id(context.dispatcher.rng)

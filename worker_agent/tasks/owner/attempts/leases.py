@@ -132,7 +132,7 @@ class Leases:
         if offer.demand.priority:  # The demand that the instance was told of has shrunk.
             attempt.pool.request_fill()
 
-    def adopt(self, entry: LiveTask, row: TaskRow) -> None:
+    def adopt(self, entry: LiveTask, row: TaskRow) -> OwnerAttempt:
         """Take over the attempt in a stored row, if its instance still holds it."""
         last = row.task.attempts[-1]
         instance = self._dispatcher.instance(last.instance_id)
@@ -146,6 +146,7 @@ class Leases:
         if not row.candidates:  # Otherwise the next output would be measured as a very late first output.
             row.task.has_output = True
         self.reclaim(attempt)
+        return attempt
 
     def _attach(self, entry: LiveTask, row: TaskRow, instance: AttachedInstance) -> OwnerAttempt:
         pool = self._dispatcher.pool(entry.pool)
@@ -161,7 +162,7 @@ class Leases:
 
     # A claim ahead that an earlier owner has stored. See ahead.py.
 
-    def search(self, entry: LiveTask, row: TaskRow) -> None:
+    def search(self, entry: LiveTask, row: TaskRow) -> OwnerAttempt:
         """Adopt an attempt that may never have started, as if the first of the row's candidates held it."""
         task = row.task
         candidate = row.candidates[0]
@@ -174,21 +175,42 @@ class Leases:
         row.holder_address = candidate.address
         entry.has_run = True
         entry.may_claim_ahead = False
-        self.adopt(entry, row)
+        return self.adopt(entry, row)
 
-    def continue_search(self, attempt: OwnerAttempt) -> None:
-        """Ask the next candidate, because this one is gone or lacks the attempt. After the last, undo the attempt."""
+    def on_denied(self, attempt: OwnerAttempt) -> None:
+        """Continue a search, because the candidate which is being asked says that it never had the attempt."""
+        if attempt.instance.incarnation == attempt.task.attempts[-1].incarnation:
+            self._continue_search(attempt)
+        else:  # It cannot speak for its previous process.
+            self.lose(attempt, "restarted")
+
+    def _continue_search(self, attempt: OwnerAttempt) -> None:
+        """Ask the next candidate. After the last, undo the attempt if all have denied it, or else end it as lost."""
         row = attempt.row
+        doubt = attempt.task.attempts[-1].error
         del row.candidates[0]
         if row.candidates:
             self.detach(attempt)
-            self.search(attempt.entry, row)
+            successor = self.search(attempt.entry, row)
+            successor.heard_at_s = attempt.heard_at_s  # All candidates share one lease.
+        elif doubt:
+            self.end(attempt, AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_LOST, error=doubt))
+            self._move_to_front(attempt.entry)
         else:
             self.withdraw(attempt)
+
+    def on_found(self, attempt: OwnerAttempt, holder: AttachedInstance) -> None:
+        """End a search, because another instance than the one which is being asked says that it holds the attempt."""
+        row = attempt.row
+        self.detach(attempt)
+        del row.candidates[:]
+        row.candidates.add(instance_id=holder.id, incarnation=holder.incarnation, address=holder.address)
+        self.end_search(self.search(attempt.entry, row))
 
     def end_search(self, attempt: OwnerAttempt) -> None:
         """Store that the candidate which is being asked has accepted the attempt."""
         del attempt.row.candidates[:]
+        attempt.task.attempts[-1].error = ""
         self._table.store(attempt.tenant, attempt.row)
         attempt.await_start()
 
@@ -234,15 +256,20 @@ class Leases:
         if task.cancel_requested:
             lifecycle.finish(row, lifecycle.CANCELLED, self._clock.wall_ms(), error=lifecycle.CANCEL_REASON)
         self._placement.place(entry.tenant, row)
+        self._move_to_front(entry)
+
+    def _move_to_front(self, entry: LiveTask) -> None:
         if entry.phase is Phase.READY:
             self._dispatcher.pool(entry.pool).ready.move_to_front(entry)
 
     def lose(self, attempt: OwnerAttempt, why: str, *, backs_off: bool = False) -> None:
-        """End an attempt as lost, and tell its instance to stop it. One that may not have started is not counted."""
+        """End an attempt as lost, and tell its instance to stop it. A search first asks the other candidates."""
         result = AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_LOST, error=f"instance {attempt.instance.id} {why}")
         if attempt.row.candidates:
             attempt.revoke(result.error)
-            self.continue_search(attempt)
+            # The row keeps the doubt, so that it survives a further failover.
+            attempt.task.attempts[-1].error = f"it may have started, and {result.error}"
+            self._continue_search(attempt)
         else:
             self.abort(attempt, result, backs_off=backs_off)
 

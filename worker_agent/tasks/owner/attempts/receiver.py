@@ -30,12 +30,12 @@ class Receiver:
 
     def receive(self, attempt: OwnerAttempt, message: AttemptMessage) -> None:
         """Apply a message from the attempt's instance."""
-        attempt.heard_at_s = attempt.instance.heard_at_s
         if attempt.row.candidates:
             if message.is_unknown and not message.was_accepted:
-                self._leases.continue_search(attempt)
+                self._leases.on_denied(attempt)
                 return
             self._leases.end_search(attempt)
+        attempt.heard_at_s = attempt.instance.heard_at_s
         match message.WhichOneof("kind"):
             case "write":
                 self._writes.receive(attempt, message.write)

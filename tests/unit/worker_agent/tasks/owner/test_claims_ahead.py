@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1.task_pb2 import TaskOutput, TaskUpdate
-from tests.support.drivers.owner import SUSPECT_S, Attempt, Fleet
+from coordinator.common.model.clock import LEASE_MARGIN
+from tests.support.drivers.owner import POOL, STEP_S, Attempt, Fleet
 from worker_agent.tasks.dispatcher.lookahead import CLAIMS_MIN, INSTANCES_MAX
 from worker_agent.tasks.owner.machine import Owner
 
@@ -147,35 +148,80 @@ def test_a_new_owner_adopts_a_task_whose_start_was_not_stored(instance_id: str) 
     assert fleet.outcomes(started) == [(1, "")]
 
 
-def test_the_search_waits_for_a_silent_candidate_and_keeps_the_attempt_on_the_next() -> None:
-    """Its holder lists it as a stray meanwhile, and a second failover does not lose track of it."""
+def test_a_second_failover_in_the_middle_of_a_search_keeps_the_attempt() -> None:
+    """Its holder also gets the signal that came meanwhile."""
     fleet = Backlog()
     (started,) = fleet.finish_without_commits("w2")
     attempt = fleet.on("w2")
     fleet.kill("w1")
+    attempt.instance.is_frozen = True
     fleet.failover()
     fleet.signal(started, "go")  # This stores the row in the middle of the search.
+    attempt.instance.is_frozen = False
     fleet.failover()
-    fleet.worker.node.on_leader({}, ["w1"])
-    fleet.wait(1.5 * SUSPECT_S)
     assert not attempt.revocation
     assert [each.name for each in attempt.news.signals] == ["go"]
     attempt.finish()
     assert fleet.outcomes(started) == [(1, "")]
 
 
-def test_a_dead_candidate_costs_no_attempt() -> None:
-    """The tasks are not claimed ahead again, so one that takes its workers down is counted the next time."""
+def test_a_silent_candidate_that_nobody_suspects_does_not_end_the_attempt_on_another() -> None:
+    """The holder's lease would run out before the owner has given up the first candidate."""
     fleet = Backlog()
-    claimed = fleet.waiting[:CLAIMS_MIN]
+    (started,) = fleet.finish_without_commits("w2")
+    attempt = fleet.on("w2")
     fleet.kill("w1")
-    fleet.refusing.add("w1")
+    fleet.failover()
+    fleet.wait(2 * fleet.settings.lease_s)
+    assert not attempt.revocation
+    attempt.finish()
+    assert fleet.outcomes(started) == [(1, "")]
+
+
+def test_all_silent_candidates_share_one_lease() -> None:
+    """The answers of the others between them do not extend it."""
+    fleet = Backlog(instances=5)
+    claimed = fleet.waiting[:CLAIMS_MIN]
+    fleet.worker.is_stalled = True
+    for instance_id in ("w1", "w3", "w5"):
+        fleet.kill(instance_id)
+    fleet.failover()
+    fleet.wait(LEASE_MARGIN * fleet.settings.lease_s + 5 * STEP_S)
+    assert fleet.states(*claimed).split() == ["waiting"] * CLAIMS_MIN
+    assert [each for each in fleet.finish_all() if each in claimed] == claimed
+
+
+@pytest.mark.parametrize("comes_back", [False, True])
+def test_a_task_that_dies_with_its_instance_and_its_owner_does_not_repeat_attempt_1(comes_back: bool) -> None:
+    """It counts as a loss, although the other candidate denies having it."""
+    fleet = Backlog()
+    (started,) = fleet.finish_without_commits("w1")
+    fleet.kill("w1")
+    if comes_back:
+        fleet.attach("w1")
+    else:
+        fleet.refusing.add("w1")
     fleet.failover()
     fleet.wait(1)
-    assert not any(fleet.worker.owner.table.entries[each].may_claim_ahead for each in claimed)
     fleet.finish_all()
-    assert all(fleet.outcomes(each) == [(1, "")] for each in claimed)
-    assert all(fleet.task(each).losses == 0 for each in claimed)
+    task = fleet.task(started)
+    assert [each.number for each in task.attempts] == [1, 2]
+    assert "instance w1" in task.attempts[0].error
+    assert (task.losses, task.failures) == (1, 0)
+
+
+def test_a_task_with_one_attempt_starts_only_once_its_start_is_durable() -> None:
+    """It is never claimed ahead, so there is no doubt whether it was sent."""
+    fleet = Backlog(attempts_max=1)
+    assert fleet.finish_without_commits() == []
+
+
+def test_nothing_is_claimed_ahead_once_the_queue_has_emptied() -> None:
+    """The next backlog must show that its tasks are quick."""
+    fleet = Backlog()
+    fleet.finish_all()
+    lookahead = fleet.worker.node.dispatcher.pool(POOL).lookahead
+    assert (lookahead.size, lookahead.is_due) == (0, False)
 
 
 def test_an_attempt_that_its_candidate_has_dropped_counts_as_lost() -> None:
