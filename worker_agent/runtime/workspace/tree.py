@@ -23,6 +23,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
+from coordinator.common.runtime.files import sync_file
 from worker_agent.common.sandbox.disk import NO_SPACE_TEXT, measure_spare_bytes
 from worker_agent.errors import Outage
 from worker_agent.runtime.workspace import descriptors, watch
@@ -321,7 +322,7 @@ class Tree:
     def _flush_mappings(self, file: int, path: str) -> None:
         """Make the next write through a mapping change the file's times."""
         if self._finds_writers and self._inventory.watch.add_file(file, path):
-            os.fsync(file)
+            sync_file(file)
 
     def _read_link(self, path: str, entries: dict[str, FileEntry]) -> None:
         target = self._link_target(path)
