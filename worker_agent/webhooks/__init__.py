@@ -1,4 +1,4 @@
-"""Turn signed HTTP requests from other services into tasks. See tools/docs/calling/webhooks.md."""
+"""Turn signed HTTP requests from other services into tasks. See tools/docs/calling/http.md."""
 
 from worker_agent.common.protocol.webhooks import Reply
 from worker_agent.webhooks.google import GooglePubSub

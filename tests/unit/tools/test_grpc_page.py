@@ -1,4 +1,4 @@
-"""The gRPC guide's table of services agrees with the code."""
+"""The table of services in proto/README.md agrees with the code."""
 
 import re
 from typing import NamedTuple
@@ -18,7 +18,7 @@ class Row(NamedTuple):
 
 
 def read_rows() -> list[Row]:
-    table = (ROOT / "tools/docs/calling/grpc.md").read_text(encoding="utf-8").partition("## Services")[2]
+    table = (ROOT / "proto/README.md").read_text(encoding="utf-8").partition("## Services")[2]
     lines = [line.strip("|") for line in table.splitlines() if line.startswith("| `")]
     return [Row(*(cell.strip(" `") for cell in line.split("|"))) for line in lines]
 

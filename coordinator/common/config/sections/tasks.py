@@ -27,7 +27,7 @@ QUEUE_NAME = matches(r"[\w.:/-]{0,200}", "is not a queue name; use up to 200 let
 
 @dataclass(frozen=True, slots=True)
 class SourceSettings:
-    """A Redis list or RabbitMQ queue from which the cluster takes submissions; see tools/docs/deploy/brokers.md. Give
+    """A Redis list or RabbitMQ queue from which the cluster takes submissions; see tools/docs/calling/http.md. Give
     every worker that holds shards the same tables."""
 
     name: Annotated[str, TableName()] = ""

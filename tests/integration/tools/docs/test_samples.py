@@ -55,7 +55,6 @@ def running(tmp_path_factory: pytest.TempPathFactory, chromium_binary: Path, bub
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}{os.pathsep}{grpcurl.parent}",
             "no_proxy": "*",
             "ORDERS_SECRET": "whsec_c2VjcmV0",
-            "CHECKOUT_SECRET": "whsec_b3RoZXI=",
             "GOOGLE_CLIENT_ID": "id",
             "GOOGLE_CLIENT_SECRET": "secret",
             "GITHUB_CLIENT_ID": "id",

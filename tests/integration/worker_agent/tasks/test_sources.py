@@ -162,7 +162,7 @@ def source(request: pytest.FixtureRequest, cluster: LocalCluster, servers: dict[
 def test_the_guides_producer(source: Source, monkeypatch: pytest.MonkeyPatch) -> None:
     """The sample runs as it is printed."""
     monkeypatch.setenv("REDIS_URL", source.server.url)
-    exec(block("deploy/brokers.md", "Send a message"), {})
+    exec(block("calling/http.md", "Submit through Redis or RabbitMQ"), {})
     assert source.history("ann", "Hello") == ["Hello"]
 
 

@@ -530,7 +530,7 @@ SCENARIOS = {
 @pytest.mark.full
 @pytest.mark.parametrize("version", SCENARIOS)
 async def test_mcp_conformance(chats: Chats, version: str, tmp_path: Path) -> None:
-    """The suite cannot send a token, so a proxy adds one. tools/docs/calling/mcp.md lists what does not apply."""
+    """The suite cannot send a token, so a proxy adds one. The gateway's README lists what does not apply."""
     scenarios = ["tools-list", *(f"tools-call-{each}" for each in TOOL_SCENARIOS), *SCENARIOS[version]]
     async with signing_proxy(chats.user(), ["w1", "w2"]) as url:
         command = *conformance_command(), url, version, *scenarios

@@ -376,7 +376,7 @@ async def test_the_example_refunds_after_an_approval(model: ScriptedModel, examp
 
 async def test_the_adapter_of_the_guide_stores_each_turn_once() -> None:
     """The example runs as it is printed."""
-    exec(block("frameworks/adapter.md", "Write an adapter"), names := dict[str, Any]())
+    exec(block("frameworks/index.md", "Write an adapter"), names := dict[str, Any]())
     async with AppTester(names["app"]) as tester:
         for message in "ab":
             assert await tester.run("chat", {"message": message}, user="ann") == "done"

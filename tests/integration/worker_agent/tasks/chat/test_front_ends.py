@@ -348,7 +348,7 @@ def test_the_ai_sdk_gets_no_stream_without_a_turn(chats: Chats, node: subprocess
 
 
 def test_the_guides_ag_ui_sample_runs(chats: Chats) -> None:
-    user, sample = chats.user(), block("calling/front-ends.md", "AG-UI").replace("/chat", "/taker")
+    user, sample = chats.user(), block("calling/chat.md", "AG-UI").replace("/chat", "/taker")
     code = f"const gateway = {chats.url()!r}, token = {user.token!r};\n{sample}"
     command = [str(require_program(NODE)), "--input-type=module"]
     subprocess.run(command, input=code, text=True, cwd=install_clients(), timeout=WAIT_S, check=True)

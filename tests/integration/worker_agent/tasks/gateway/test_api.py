@@ -256,7 +256,7 @@ async def test_a_reader_sees_no_payloads_and_can_be_revoked(http: Http, cluster:
 @pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
 def test_the_guide_works(cluster: LocalCluster) -> None:
     """The guide's curl commands run as written."""
-    script = (ROOT / "tools/docs/calling/http.md").read_text().split("```")[1].removeprefix("sh")
+    script = (ROOT / "tools/docs/calling/http.md").read_text().split("```sh")[1].partition("```")[0]
     script = script.replace("127.0.0.1:7501", gateway_address(cluster, "w1"))
     path = f"{program('clusterctl').parent}{os.pathsep}{os.environ['PATH']}"
     environment = {**os.environ, "PATH": path, "CLUSTER_CONFIG": str(cluster.config_path), "no_proxy": "*"}
