@@ -174,7 +174,7 @@ def _confinement(survey: Survey) -> Results:
     workers = [each for each in survey.daemons if each.role is Role.WORKER and each.disk_percent is not None]
     for gap in dict.fromkeys(gap for each in workers for gap in each.confinement_gaps):
         names = format_names([each.id for each in workers if gap in each.confinement_gaps])
-        yield "warning", f"on {names}, {gap}; see tools/docs/secure/confinement.md"
+        yield "warning", f"on {names}, {gap}; see tools/docs/secure/trust.md"
     if survey.lacks_hash_seed:
         yield "warning", "tasks.hash_seed is 0, so callers can craft keys that slow handlers down; choose a random one"
     if workers:

@@ -318,7 +318,7 @@ class WorkerSettings:
     """Resident memory of one handler process. It is replaced as it approaches this limit, and killed above it."""
     confine: bool = True
     """Deny handlers and cron jobs access to the daemons' files and processes. Turn it off only on a worker for trusted
-    jobs that need privileges, such as sudo. See tools/docs/secure/confinement.md."""
+    jobs that need privileges, such as sudo. See tools/docs/secure/trust.md."""
     hidden_paths: Annotated[tuple[str, ...], PATH] = ()
     """More files and directories to hide from handlers and cron jobs, such as "~/.ssh" or the cluster's backups."""
 

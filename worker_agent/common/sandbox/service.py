@@ -83,7 +83,7 @@ class Sandboxes:
         """Return a sandbox to start, and its programs' environment. A resident has `memory_mb`. Raises ConfigError."""
         await self.probe()
         if self._problem:
-            advice = "or set sandbox.enabled = false to run programs unprotected; see tools/docs/secure/confinement.md"
+            advice = "or set sandbox.enabled = false to run programs unprotected; see tools/docs/secure/trust.md"
             raise ConfigError([f"cannot run a program in the workspace, because {self._problem}; fix that, {advice}"])
         return self._create(account, resident, memory_mb)
 

@@ -73,7 +73,7 @@ class Report:
         if self.would_pause:
             return (
                 f"{_count_tasks(self.would_pause)} would pause; follow the advice for each difference, or, if tasks "
-                "have begun on two versions, see tools/docs/deploy/rehearsal.md#after-a-forced-change"
+                "have begun on two versions, see tools/docs/deploy/deploying.md#after-a-forced-change"
             )
         if self.would_lose_handler:
             return (

@@ -112,7 +112,7 @@ def test_rotating_the_ca(operator: Terminal) -> None:
     """Tasks run under the new CA."""
     read = "cat /etc/coordinator/certificates/authority.crt"
     old = operator.run(read)
-    operator.run(block("secure/certificates.md", "Rotating the CA") + CHAT)
+    operator.run(block("secure/trust.md", "Rotating the CA") + CHAT)
     assert old not in operator.run(read)
 
 
@@ -151,7 +151,7 @@ def test_encrypting_a_backup(operator: Terminal) -> None:
 @twice
 def test_a_separate_account(operator: Terminal) -> None:
     """The instance registers its app."""
-    with operator.running(block("secure/confinement.md", "Use a separate account"), until="app1"):
+    with operator.running(block("secure/trust.md", "Use a separate account"), until="app1"):
         operator.wait_for("clusterctl pools show gpt | grep app1")
         operator.run("pgrep -u fleet-app")
 
@@ -159,7 +159,7 @@ def test_a_separate_account(operator: Terminal) -> None:
 @twice
 def test_joining(operator: Terminal, new_machine: Terminal) -> None:
     """A machine without keys or configuration gets shards."""
-    create, join = block("deploy/joining.md", "Add a worker with a token").splitlines()
+    create, join = block("deploy/by-hand.md", "Add a worker with a token").splitlines()
     with new_machine.running(join.replace("...", operator.run(create).strip()), until="w4"):
         operator.wait_for("clusterctl pools show gpt | grep w4")
         operator.run(f"clusterctl wait --wait-timeout {WAIT_S}; {CHAT}")

@@ -525,7 +525,7 @@ def test_the_tasks_of_two_versions_are_saved_in_turn(site: Site) -> None:
     newer = start_order()
     site.write(patched)
     status, said = site.try_deploy()
-    assert (status, "rehearsal.md#after-a-forced-change" in said) == (1, True), said
+    assert (status, "deploying.md#after-a-forced-change" in said) == (1, True), said
 
     force(patched)
     assert older.result(WAIT_S) == "one"
