@@ -40,7 +40,8 @@ class TaskOptions(TypedDict, total=False):
     """Run each user's serial tasks in this pool one at a time, in submission order. With "thread", only the turns of
     one thread wait for each other."""
     on_busy: Literal["queue", "interrupt"]
-    """What a serial task does if the user's previous one of this name is running. Default: "queue"."""
+    """What a serial task does if the user's previous one of this name is running. Default: "queue". After five
+    interruptions, a turn runs to its end, so that a user who keeps typing still gets an answer."""
     attempts_max: int
     """The runs that may fail without a finished step between them. Default: `tasks.attempts_max`."""
     timeout_s: float

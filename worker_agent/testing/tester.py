@@ -95,6 +95,11 @@ class AppTester:
     A handler that returns while an asyncio task of its own is still running causes a `RuntimeWarning`.
 
     With a `model`, the model calls of `ctx.llm` and of other clients go to that stand-in during `async with`.
+    The replay uses no entry of its script.
+
+    It reads neither cluster.toml nor `CLUSTER__` variables. To test an option, pass a `config`, such as
+    `ClusterConfig(llm=LlmSettings(fallback=(...)))`. Import those classes from `coordinator.common.config.settings` and
+    `coordinator.common.config.sdk`.
     """
 
     _cluster_type: type[MemoryCluster] = MemoryCluster
@@ -362,6 +367,12 @@ class AppTester:
         arguments: Mapping[str, Any] | None = None,
     ) -> str:
         """Post a user's message to a thread, run its turn until that waits or ends, and return the turn's id.
+
+        It returns the id even if the turn fails, and `result` then raises the error. To answer an approval, pass the
+        `signal` of its event in the `transcript` to `signal`.
+
+        It does not return while a tool or the model is blocked. To test a cancellation at that moment, run it as an
+        asyncio task, and take the id from the `turn` of an event.
 
         Args:
             name: The function or name of a task that takes `message` or `messages`.

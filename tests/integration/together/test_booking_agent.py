@@ -42,7 +42,7 @@ def test_the_promises_hold_wherever_a_turn_runs(tmp_path: Path) -> None:
 
 def run_scenarios(directory: Path) -> None:
     fleet = Fleet(directory)
-    versions = [each.code for each in read_samples(DOCS / "agents/payments.md") if each.file == "my_agent.py"]
+    versions = [each.code for each in read_samples(DOCS / "agents/waiting.md") if each.file == "my_agent.py"]
     ledger = fleet.root / "ledger"
     ledger.touch()
     with StandInModel(default=answer) as model:

@@ -28,7 +28,8 @@ class StandInModel:
     has a context window and a prompt cache, and cuts a reply at the request's token limit. A token is four characters.
 
     Pass it to `AppTester`, or run it with `with` and point clients at its `environment`. It has its own thread, so
-    blocking and async tests can both use it.
+    blocking and async tests can both use it. For `clusterctl serve`, which has no `--stand-in`, keep a `with` block
+    running and pass on its `environment`. The stand-in does not check that a model exists.
 
     Args:
         script: One entry for each request, in order: a text, a `ToolCall`, a `ModelReply`, an `HttpError`, or a

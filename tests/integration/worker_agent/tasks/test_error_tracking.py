@@ -43,7 +43,7 @@ def events(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
 
 def test_each_failed_attempt_is_one_event(tmp_path: Path, events: list[Any]) -> None:
     """That includes an attempt in a process of its own. No other end of an attempt is one, and no warning."""
-    setup = block("agents/debugging.md", "Send failures to an error tracker")
+    setup = block("agents/testing.md", "Send failures to an error tracker")
     (tmp_path / "with_sentry.py").write_text(f"{setup}\nfrom tests.support.apps.tracked import app\n")
     with app_cluster(tmp_path, "with_sentry:app", workers=1) as cluster:
         tasks = cluster.client().tasks

@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.common.model.errors import InvalidRequest
 from tests.support.apps.frameworks.threads import outline
-from tests.support.samples import read_samples
+from tests.support.samples import blocks, read_samples
 from tests.support.servers.postgres import PostgresServer
 from tools.docs.site.pages import DOCS
 from worker_agent import Outage, TaskFailed
@@ -55,30 +55,31 @@ async def approve(tester: AppTester, turn: str) -> Any:
 @pytest.mark.parametrize("task", ["support", "by_hand"])
 async def test_the_next_turn_knows_a_tools_result(task: str) -> None:
     model = StandInModel([ToolCall("order_status", {"order": 7}), "Soon.", texts])
-    async with AppTester(load(file_of("tools.md"))["app"], model=model) as tester:
+    async with AppTester(load(file_of("models.md"))["app"], model=model) as tester:
         assert await say(tester, task, "Where is it?") == "Soon."
         assert "Order 7 is on its way." in await say(tester, task, "Thanks")
 
 
 async def test_a_refund_needs_an_approval() -> None:
     model = StandInModel([ToolCall("refund", {"order": 7}), echo])
-    async with AppTester(load(file_of("tools.md"))["app"], model=model) as tester:
+    async with AppTester(load(file_of("models.md"))["app"], model=model) as tester:
         turn = await tester.post("support", "Refund it", user="ann", thread="a")
         assert await approve(tester, turn) == "Order 7 is refunded."
 
 
 async def test_a_loop_that_gives_up_says_so() -> None:
     model = StandInModel([ToolCall("order_status", {"order": 7})] * 10)
-    async with AppTester(load(file_of("tools.md"))["app"], model=model) as tester:
+    async with AppTester(load(file_of("models.md"))["app"], model=model) as tester:
         await say(tester, "by_hand", "Where is it?")
         assert tester.transcript("a", user="ann")[-2].text == "I could not find that out."
 
 
 async def test_an_order_is_placed_once(postgres: PostgresServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """First the database is unreachable, and then the tool fails after its commit. Nobody else sees the order."""
+    schema, code = blocks("agents/memory.md", "Use your database")
     with psycopg.connect(postgres.url) as database:
-        database.execute(file_of("database.md", "schema.sql"))
-    guide = load(file_of("database.md"))
+        database.execute(schema)
+    guide = load(code)
     connect = guide["connect"]
 
     @contextmanager
@@ -108,7 +109,8 @@ async def test_a_search_finds_the_users_own_passages() -> None:
     search = ToolCall("search", {"query": "Are cats allowed?"})
     model = StandInModel([search, echo, search, echo, "On the first.", texts])
     text = "\n\n".join([*(f"Clause {number}" for number in range(500)), "Cats are allowed.", "The rent is due."])
-    async with AppTester(load(file_of("retrieval.md"))["app"], model=model) as tester:
+    _, code = blocks("agents/memory.md", "Answer from documents")
+    async with AppTester(load(code)["app"], model=model) as tester:
         await tester.run("add_document", {"name": "lease", "text": text}, user="ann")
         assert tester.tokens_used["ann"] > 0
         assert (await say(tester, "ask", "Cats?")).startswith("[documents/lease] Cats are allowed.")
@@ -127,7 +129,7 @@ RESEARCH: list[Any] = [ToolCall("research", {"question": "Oslo?"}), ToolCall("lo
 async def test_only_a_sub_agents_answer_enters_the_conversation() -> None:
     """That holds even if the model passes on the user's very words."""
     model = StandInModel(["Hello.", *RESEARCH, "Go in June."])
-    async with AppTester(load(file_of("sub-agents.md"))["app"], model=model) as tester:
+    async with AppTester(load(file_of("children.md"))["app"], model=model) as tester:
         await say(tester, "chat", "I am Ann")
         await say(tester, "chat", "Oslo?")
         shown = outline(tester.transcript("a", user="ann"))
@@ -138,7 +140,7 @@ async def test_only_a_sub_agents_answer_enters_the_conversation() -> None:
 
 async def test_a_retry_continues_inside_the_sub_agent() -> None:
     model = StandInModel([*RESEARCH[:2], HttpError(400, "Broken."), "In June.", echo])
-    async with AppTester(load(file_of("sub-agents.md"))["app"], model=model) as tester:
+    async with AppTester(load(file_of("children.md"))["app"], model=model) as tester:
         attempt = partial(tester.run, "chat", {"message": "When?"}, user="ann", task_id="t")
         with pytest.raises(Exception, match="Broken"):
             await attempt()
@@ -147,7 +149,7 @@ async def test_a_retry_continues_inside_the_sub_agent() -> None:
 
 
 async def test_a_sub_agent_asks_for_an_approval() -> None:
-    code = file_of("sub-agents.md")
+    code = file_of("children.md")
     code = code.replace("@researcher.tool_plain\n", "@researcher.tool_plain(requires_approval=True)\n")
     code = code.replace("@assistant.tool_plain\n", "@assistant.tool_plain(durable=False, sequential=True)\n")
     async with AppTester(load(code)["app"], model=StandInModel([*RESEARCH, echo])) as tester:
@@ -160,7 +162,7 @@ async def test_the_next_turn_knows_a_report_from_the_background() -> None:
         return "In June." if "look_up" in request.tools else "I will tell you."
 
     model = StandInModel([ToolCall("research_later", {"question": "Oslo?"}), either, either, texts])
-    async with AppTester(load(file_of("sub-agents.md"))["app"], model=model) as tester:
+    async with AppTester(load(file_of("children.md"))["app"], model=model) as tester:
         assert await say(tester, "chat", "When?") == "I will tell you."
         await tester.advance(0)
         assert (await say(tester, "chat", "Well?")).count("In June.") == 1

@@ -53,7 +53,7 @@ class BoxOffice:
             await asyncio.Event().wait()
 
     def serve(self, *script: Any) -> AppTester:
-        page = load(file_of("payments.md"))
+        page = load(file_of("waiting.md"))
         page.update(reserve=self.reserve, pay=self.pay, release=self.release)
         return AppTester(page["app"], model=StandInModel(list(script)))
 
@@ -162,7 +162,7 @@ async def test_later_prompts_have_only_what_the_guard_returned() -> None:
 
 @pytest.mark.parametrize("separator", ["", " ", "-", ".", "  ", "\N{NO-BREAK SPACE}", "\r\n", " - "])
 async def test_the_guard_masks_every_digit_of_a_card(separator: str) -> None:
-    check = load(file_of("payments.md"))["check"]
+    check = load(file_of("waiting.md"))["check"]
     card = separator.join(["4242"] * 4)
     assert await check(None, f"Use {card} for 12A", []) == "Use [card] for 12A"
     assert await check(None, f"Order 1234567890 {card}", []) == "Order [card]"
