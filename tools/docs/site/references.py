@@ -9,11 +9,16 @@ from typing import Any
 import click
 
 from coordinator import client
+from coordinator.api import records
+from coordinator.api.conversion import from_proto
 from coordinator.api.v1.catalog_pb2 import Catalog, TaskDefinition
 from coordinator.cli.main import cli
+from coordinator.common.config.sections.scaling import BUILT_IN_RULES
 from coordinator.common.metrics.registry import METRICS
 from coordinator.common.model.scope import Scope
 from coordinator.common.rpc.connection import Namespace
+from coordinator.fleet.monitoring.alerts.cli.rule_file import to_entry
+from coordinator.fleet.monitoring.alerts.rules import BUILT_IN
 from coordinator.server.main import main as master
 from worker_agent.daemon.main import main as worker
 from worker_agent.tasks.gateway.openapi import Json, openapi_document
@@ -48,6 +53,26 @@ def metrics() -> Iterator[str]:
             if each.source == source
         ]
         yield _table(("Metric", "Unit", "Meaning", "Scopes", "Combined by"), rows)
+
+
+def alerts() -> Iterator[str]:
+    """List the built-in alert rules."""
+    entries = [to_entry(from_proto(records.AlertRule, rule)) for rule in BUILT_IN.values()]
+    rows = [
+        (f"`{each['name']}`", f"`{each['condition']}`", each["scope"], each["duration"], each["severity"])
+        for each in entries
+    ]
+    yield _table(("Rule", "Condition", "Scope", "Duration", "Severity"), rows)
+
+
+def thresholds() -> Iterator[str]:
+    """List the built-in threshold rules of each scaling policy."""
+    rows = [
+        (f"`{policy}`", f"`{rule.name}`", f"`{rule.when}`", f"{rule.for_s:g} s", f"{rule.change:+}")
+        for policy, rules in BUILT_IN_RULES.items()
+        for rule in rules
+    ]
+    yield _table(("Policy", "Rule", "Condition", "Duration", "Instances"), rows)
 
 
 def requests() -> Iterator[str]:
@@ -127,5 +152,5 @@ def _table(header: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
 
 
 REFERENCES: dict[str, Callable[[], Iterator[str]]] = {
-    each.__name__: each for each in (commands, metrics, requests, namespaces, exports)
+    each.__name__: each for each in (commands, metrics, alerts, thresholds, requests, namespaces, exports)
 }

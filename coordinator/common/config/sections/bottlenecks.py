@@ -45,7 +45,7 @@ fills one core of sixteen, or its CPU quota.
 
 @dataclass(frozen=True, slots=True)
 class BottleneckSettings:
-    """Bottleneck detection; see tools/docs/scale/bottlenecks.md. A signature matches when two of
+    """Bottleneck detection; see tools/docs/scale/autoscaling.md. A signature matches when two of
     its indicators are true. An empty list disables it. Give every master the same values."""
 
     remediation: Literal["on", "dry-run", "off"] = "on"

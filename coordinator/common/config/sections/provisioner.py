@@ -13,7 +13,7 @@ _COMMANDS = ["start_command", "stop_command", "list_command"]
 @dataclass(frozen=True, slots=True)
 class ProvisionerSettings:
     """How the instances of autoscaled pools are started. [provisioner] holds the defaults; a [provisioners.POOL] table
-    overrides them for one pool. See tools/docs/scale/provisioning.md."""
+    overrides them for one pool. See tools/docs/scale/autoscaling.md."""
 
     pool: Annotated[str, TableName()] = ""
     kind: Literal["local", "kubernetes", "docker", "command", "windows-service"] = "local"
@@ -57,7 +57,7 @@ class ProvisionerSettings:
 @dataclass(frozen=True, slots=True)
 class ShardProvisionerSettings:
     """How the leader starts a worker with shards, if [scaling.shards] allows one. Give all masters the same table.
-    See tools/docs/scale/shard-workers.md."""
+    See tools/docs/scale/autoscaling.md."""
 
     start_command: tuple[str, ...] = field(default=(), repr=False)
     """Starts worker-agent as a service on a separate machine with a persistent disk, passes on CLUSTER_JOIN_TOKEN and

@@ -120,7 +120,7 @@ class PoolScalingSettings:
 @dataclass(frozen=True, slots=True)
 class ShardScalingSettings:
     """Adding workers with shards automatically. It also needs [shard_provisioner]; see
-    tools/docs/scale/shard-workers.md."""
+    tools/docs/scale/autoscaling.md."""
 
     workers_max: Annotated[int, Range(0, 100_000)] = 0
     """Largest number, including the workers that were started by hand. With 0, none is added."""

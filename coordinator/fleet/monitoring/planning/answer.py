@@ -12,7 +12,7 @@ from coordinator.fleet.monitoring.planning.peak import Peak
 from coordinator.fleet.monitoring.planning.sizing import GroupNeed, ShardNeed, Sizing, size_for
 
 STREAMS_PER_WORKER = 70
-"""The replies to plan for on a two-core worker; see "How much one worker carries" in tools/docs/concepts/scaling.md."""
+"""The replies to plan for on a two-core worker; see "How many machines" in tools/docs/scale/autoscaling.md."""
 NOTABLE_WAIT_PERCENT = 10
 
 

@@ -161,9 +161,9 @@ def test_the_autoscaler_starts_a_worker_over_ssh(site: Site) -> None:
         for name in ("id_ed25519", "known_hosts"):
             machine.write(f"/var/lib/fleet-master/.ssh/{name}", site.run(f"cat ~/.ssh/{name}") + "\n")
         machine.run("cd /var/lib/fleet-master; chown -R fleet-master .ssh; chmod -R go= .ssh")
-        machine.write("/usr/local/bin/start-shard-worker", block("scale/shard-workers.md", "Write the start command"))
+        machine.write("/usr/local/bin/start-shard-worker", block("scale/autoscaling.md", "Write the start command"))
         machine.write(
-            "/root/scaling.toml", block("scale/shard-workers.md", "Turn it on") + "\nbusy_percent = 0\nfor_s = 1\n"
+            "/root/scaling.toml", block("scale/autoscaling.md", "Turn it on") + "\nbusy_percent = 0\nfor_s = 1\n"
         )
         machine.run("chmod 755 /usr/local/bin/start-shard-worker")
         machine.run("cat /root/scaling.toml >> /etc/fleet-coordinator/cluster.toml; systemctl restart fleet-master")

@@ -70,7 +70,7 @@ def repetition() -> None:
 def operator(network: Network) -> Iterator[Terminal]:
     """A terminal on 10.0.0.1, where the samples have started the master of `prod` for the second time."""
     start = block("deploy/configuration.md", "Without a file")
-    channels = re.sub(r"(TOKEN|INTEGRATION|API)_", r"\1", block("operate/alerts.md", "Get alerted"))
+    channels = re.sub(r"(TOKEN|INTEGRATION|API)_", r"\1", block("operate/monitoring.md", "Get alerted"))
     host = network.add("machine", checkout())
     master = log_in(host, SETTINGS)
     terminal = log_in(host, SETTINGS + "".join(re.findall(r"export .*\n", start)))
@@ -197,8 +197,8 @@ def test_importing_jobs(cluster: LocalCluster, network: Network, kubernetes_api:
         echo 'jobs: [{id: nightly, schedule: 30 2 * * *, command: [echo]}]' > jobs.yaml; clusterctl cron apply jobs.yaml
     """)
     for _ in range(2):
-        terminal.run(block("operate/crontabs.md", "Move a crontab"))
-        terminal.run(block("operate/crontabs.md", "Kubernetes CronJobs"))
+        terminal.run(block("operate/cron.md", "Move a crontab"))
+        terminal.run(block("operate/cron.md", "Kubernetes CronJobs"))
         terminal.run(block("operate/cron.md", "Run past times"))
         assert len(cluster.client().cron.list().jobs) == 3
         assert terminal.run("clusterctl cron history nightly").count("succeeded") >= 3

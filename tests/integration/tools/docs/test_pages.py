@@ -156,7 +156,7 @@ def test_few_samples_are_not_run() -> None:
     """A sample that is only slow, or needs a program or its own cluster, gets a `run by` test instead."""
     exempt = Counter(page_name(page) for page in PAGES for each in read_samples(page) if each.reason)
     assert exempt == {
-        "frameworks/openclaw.md": 1,
+        "agents/workspaces.md": 1,
         "deploy/machines.md": 1,
         "deploy/windows.md": 2,
     }
@@ -215,6 +215,9 @@ def test_the_site_builds(tmp_path: Path) -> None:
     }
     for name, text in expected.items():
         assert text in (tmp_path / f"reference/{name}.html").read_text(), name
+    rules = (tmp_path / "reference/metrics.html").read_text()
+    assert "critical_disk_usage" in rules
+    assert "scale_in_safe" in rules
     listed = re.findall(r"(?m)^- \[.+\]\((.+)\)", (tmp_path / "llms.txt").read_text())
     unlisted = {page_name(page) for page in PAGES} - {name.replace(".html", ".md") for name in listed}
     assert unlisted == {"README.md"}

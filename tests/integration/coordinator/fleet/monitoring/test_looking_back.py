@@ -169,7 +169,7 @@ def query(address: str, text: str) -> list[Any]:
 
 def test_prometheus_keeps_the_samples_of_each_worker(cluster: LocalCluster, tmp_path: Path) -> None:
     """The guide's configuration and queries work, and the samples outlast a restart without any target."""
-    settings, queries = blocks("operate/metrics.md", "Every sample of every worker")
+    settings, queries = blocks("operate/monitoring.md", "Every sample of every worker")
     config, examples = yaml.safe_load(settings), queries.splitlines()
     config["global"]["scrape_interval"] = "500ms"
     masters = [each.http_address for each in cluster.config.masters]

@@ -185,4 +185,4 @@ def test_too_little_load_is_not_extrapolated(samples: Samples, tmp_path: Path) -
 
 
 def test_the_guide_has_the_same_figure() -> None:
-    assert f"**about {STREAMS_PER_WORKER} replies" in (ROOT / "tools/docs/concepts/scaling.md").read_text()
+    assert f"**about {STREAMS_PER_WORKER} replies" in (ROOT / "tools/docs/scale/autoscaling.md").read_text()

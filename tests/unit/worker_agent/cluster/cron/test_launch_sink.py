@@ -1,4 +1,4 @@
-"""The example in tools/docs/reference/cron.md: a sink that checks tokens."""
+"""The example in coordinator/features/cron/README.md: a sink that checks tokens."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from tools.dev.environment import ROOT
 
-GUIDE = ROOT / "tools/docs/reference/cron.md"
+GUIDE = ROOT / "coordinator/features/cron/README.md"
 
 
 def test_readme_sink_applies_each_scheduled_time_once() -> None:

@@ -19,6 +19,7 @@ from coordinator.features.auth.enrolment.worker_config import worker_config
 from coordinator.fleet.monitoring.alerts.cli.rule_file import load_rules, to_entry
 from coordinator.fleet.monitoring.alerts.rules import BUILT_IN, validate_change
 from tools.dev.environment import ROOT
+from tools.docs.site.references import alerts
 from worker_agent.common.process.environment import without_secrets
 
 
@@ -35,8 +36,8 @@ def test_listed_rules_can_be_applied(tmp_path: Path) -> None:
 
 def test_the_guide_is_current(tmp_path: Path) -> None:
     """The reference's table matches the built-in rules, and the guide's example is valid."""
-    reference = (ROOT / "tools/docs/reference/alerts.md").read_text()
-    guide = (ROOT / "tools/docs/operate/alerts.md").read_text()
+    (reference,) = alerts()
+    guide = (ROOT / "tools/docs/operate/monitoring.md").read_text()
     for rule in BUILT_IN.values():
         assert (
             "| `{name}` | `{condition}` | {scope} | {duration} | {severity} |".format(
