@@ -1,6 +1,6 @@
 """The unmodified OpenClaw gateway as a fleet: a resident program for each user, with threads, cron jobs and Telegram.
 
-See tools/docs/frameworks/openclaw.md.
+See tools/docs/agents/workspaces.md.
 """
 
 import asyncio

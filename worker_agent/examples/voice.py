@@ -1,6 +1,6 @@
 """A voice pipeline: speech to text, a language model, text to speech. Each stage has a pool and scales separately.
 
-It answers recordings, such as voice messages. For live calls, see tools/docs/agents/phone.md.
+It answers recordings, such as voice messages. For live calls, see tools/docs/agents/channels.md.
 
 Set OPENAI_API_KEY or OPENAI_BASE_URL. Piper is under the GPL and runs as a separate program.
 Use Python 3.14, because both speech packages need onnxruntime, which has no build for 3.15 yet.

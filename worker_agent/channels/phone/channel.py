@@ -42,7 +42,7 @@ TICKET_AGE_S_MAX = 60
 
 
 class Phone:
-    """Calls to and from a Twilio number, whose ConversationRelay does the speech. See tools/docs/agents/phone.md."""
+    """Calls to and from a Twilio number, whose ConversationRelay does the speech. See tools/docs/agents/channels.md."""
 
     name = PHONE_THREAD
     """The id of each user's thread."""

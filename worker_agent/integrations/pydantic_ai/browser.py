@@ -1,4 +1,4 @@
-"""Give a Pydantic AI agent a browser. See tools/docs/agents/browser.md."""
+"""Give a Pydantic AI agent a browser. See tools/docs/agents/workspaces.md."""
 
 from __future__ import annotations
 

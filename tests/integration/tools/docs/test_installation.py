@@ -56,12 +56,13 @@ def test_the_quickstart(home: Path) -> None:
     first = Terminal.local(app, PATH=PATH_WITHOUT_PACKAGE, XDG_CACHE_HOME=home / ".cache", PYTHONPYCACHEPREFIX="")
     second = Terminal.local(app, PATH=search_path())
     for number in (1, 2):
-        with first.running(f"{ROOT}/" + block("README.md", "On three masters and three workers"), READY, INSTALL_S):
+        with first.running(f"{ROOT}/" + block("install.md", "Run a whole cluster locally"), READY, INSTALL_S):
             assert f"message number {number}" in second.run("echo hi | clusterctl chat ask --user ann --thread web")
 
 
-def test_the_readme_installs_as_the_tutorial_does() -> None:
-    assert block("tutorial.md", "1. Install").endswith(block("README.md", "Run an agent"))
+def test_the_readme_and_the_guide_install_as_the_tutorial_does() -> None:
+    assert block("tutorial.md", "1. Install").endswith(block("README.md", "Install"))
+    assert block("install.md", "Install the package") == block("README.md", "Install")
 
 
 @pytest.mark.campaign
@@ -81,7 +82,7 @@ def test_pip_installs_the_package(home: Path) -> None:
 @pytest.mark.usefixtures("small_cluster", "bubblewrap")
 def test_openclaw(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The scripted model is asked about the dog with the earlier turns in its prompt."""
-    start, chat = blocks("frameworks/openclaw.md", "OpenClaw as a fleet")
+    start, chat = blocks("agents/workspaces.md", "OpenClaw")
     assert f"openclaw@{openclaw.VERSION}" in start
     start = start.replace("/usr/local/lib/openclaw", str(home / "npm"))
     path = search_path(node := require_program(openclaw.NODE))

@@ -66,8 +66,8 @@ def defined_names(module: Path) -> set[str]:
     return names
 
 
-def test_the_functions_that_the_architecture_follows_are_in_the_linked_files() -> None:
-    page = ROOT / "tools/docs/about/architecture.md"
+def test_the_functions_that_the_walkthroughs_follow_are_in_the_linked_files() -> None:
+    page = ROOT / "coordinator/core/README.md"
     links = re.findall(r"\[`([\w.]+)`\]\(([^)]+\.py)\)", prose(page))
     functions = [(name, path) for name, path in links if not name.endswith(".py")]
     assert functions

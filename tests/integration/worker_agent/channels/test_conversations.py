@@ -206,7 +206,7 @@ async def test_the_guide(monkeypatch: pytest.MonkeyPatch) -> None:
         for name, value in (settings | {"TEAM_URL": str(running.make_url("/"))}).items():
             monkeypatch.setenv(name, value)
         code, module = block("agents/channels.md", "Add a channel"), dict[str, Any]()
-        assert code.startswith(block("agents/channels.md", "Talk on Telegram, SMS and email"))
+        assert code.startswith(block("agents/channels.md", "Telegram"))
         exec(code, module)
         async with AppTester(module["app"]) as tester:
             for text in ((await tester.run("channels.team.link", user="ann"))["code"], "hi"):

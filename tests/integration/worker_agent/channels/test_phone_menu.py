@@ -85,8 +85,8 @@ async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
     with Exchange() as exchange:
         monkeypatch.setattr(channels, "Phone", partial(channels.Phone, api_url=exchange.url))
         module: dict[str, Any] = {}
-        code = block("agents/phone.md", "Call the user")
-        assert code.startswith(block("agents/phone.md", "Take and make phone calls"))
+        code = block("agents/channels.md", "Call the user")
+        assert code.startswith(block("agents/channels.md", "Phone calls"))
         exec(code, module)
         model = StandInModel()
         async with AppTester(module["app"], model=model) as tester:
