@@ -23,7 +23,7 @@ TOUR_TIMEOUT_S = 600
 def test_the_demo_plays_every_scene(tmp_path: Path, consul_binary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No request fails, its links work, and it leaves no process."""
     monkeypatch.setenv("PATH", str(consul_binary.parent), prepend=os.pathsep)
-    assert block("README.md", "Fleet Coordinator").startswith("tools/quickstart demo ")
+    assert block("README.md", "Run and test").startswith("tools/quickstart demo ")
     demo = Running(tmp_path / "demo", tmp_path / "log", "demo", "--consul")
     try:
         demo.wait_for("The pool has grown", TOUR_TIMEOUT_S)
