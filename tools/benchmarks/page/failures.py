@@ -35,7 +35,7 @@ def _count(run: Selection) -> dict[str, float | None]:
         ),
         "writes lost in failovers and shard moves": in_failovers_and_moves("lost_writes"),
         "failed requests in failovers and shard moves": in_failovers_and_moves("failed_requests"),
-        "failed requests while workers restart": total("resume", "failed_requests"),
+        "failed requests while one worker of five restarts gracefully": total("resume", "failed_requests"),
         "failed requests, broken streams or lost tasks in deployments": total(
             "deploy", "failed_requests", "broken_streams", "lost"
         ),

@@ -58,63 +58,35 @@ plugins:
 nav:
   - Start:
       - Overview: index.md
-      - The cluster:
-          - deploy/by-hand.md
-          - concepts/shards.md
-          - concepts/ring.md
-          - deploy/joining.md
-          - operate/cron.md
-          - operate/crontabs.md
+      - install.md
       - Tutorial: tutorial.md
+      - deploy/by-hand.md
       - moving.md
+      - guarantees.md
   - Build:
       - Write an agent:
           - agents/assistant.md
           - agents/handlers.md
-          - agents/developing.md
           - agents/threads.md
           - agents/channels.md
-          - agents/phone.md
           - agents/memory.md
           - agents/models.md
-          - agents/tools.md
-          - agents/steps.md
           - agents/waiting.md
-          - agents/payments.md
           - agents/schedules.md
-          - agents/messages.md
-          - agents/testing.md
-          - agents/debugging.md
-          - agents/tracing.md
           - agents/children.md
-          - agents/pipelines.md
-          - agents/sub-agents.md
-          - agents/database.md
-          - agents/retrieval.md
-          - agents/files.md
-          - agents/secrets.md
           - agents/connections.md
           - agents/workspaces.md
-          - agents/residents.md
-          - agents/browser.md
-          - agents/cache.md
+          - agents/testing.md
       - Use a framework:
           - frameworks/index.md
           - frameworks/langgraph.md
           - frameworks/pydantic-ai.md
           - frameworks/openai-agents.md
-          - frameworks/openclaw.md
-          - frameworks/adapter.md
       - Call an agent:
-          - calling/tasks.md
           - calling/client.md
           - calling/http.md
+          - calling/chat.md
           - calling/grpc.md
-          - calling/chat-page.md
-          - calling/front-ends.md
-          - calling/chat-clients.md
-          - calling/mcp.md
-          - calling/webhooks.md
   - Run:
       - Deploy:
           - deploy/serve.md
@@ -122,39 +94,25 @@ nav:
           - deploy/containers.md
           - deploy/windows.md
           - deploy/deploying.md
-          - deploy/rehearsal.md
           - deploy/configuration.md
           - deploy/proxy.md
-          - deploy/brokers.md
+          - deploy/checklist.md
       - Secure:
           - secure/tokens.md
-          - secure/certificates.md
-          - secure/confinement.md
+          - secure/trust.md
       - Operate:
-          - operate/dashboard.md
-          - operate/queues.md
-          - operate/metrics.md
-          - operate/alerts.md
+          - concepts/shards.md
+          - operate/cron.md
+          - operate/monitoring.md
           - operate/quotas.md
           - operate/users.md
           - operate/recovery.md
+          - troubleshooting.md
       - Scale:
           - scale/autoscaling.md
-          - scale/provisioning.md
-          - scale/shard-workers.md
-          - scale/balancing.md
           - scale/overload.md
-          - scale/shards.md
-          - scale/bottlenecks.md
-  - Concepts:
-      - concepts/journal.md
-      - concepts/dispatch.md
-      - concepts/scaling.md
-      - concepts/trust.md
-      - concepts/glossary.md
   - Reference:
       - reference/limits.md
-      - reference/known-issues.md
       - reference/errors.md
       - reference/sdk.md
       - reference/client.md
@@ -162,19 +120,13 @@ nav:
       - reference/cli.md
       - reference/options.md
       - reference/http.md
-      - reference/protocols.md
-      - reference/models.md
-      - reference/threads.md
-      - reference/channels.md
-      - reference/frameworks.md
-      - reference/quotas.md
-      - reference/alerts.md
-      - reference/cron.md
       - reference/metrics.md
+      - concepts/glossary.md
   - About:
       - about/architecture.md
       - about/comparison.md
       - about/requirements.md
+      - about/untested.md
       - about/stability.md
       - repository/tools/benchmarks/README.md
       - repository/tools/benchmarks/methods.md
