@@ -54,7 +54,7 @@ class Terminal:
             checked_s = time.monotonic()
             for line in sorted(set(self._cluster.exited()) - exited):
                 exited.add(line)
-                echo(_stamp(line, "warning: "))
+                echo(_stamp(f"{line}; to restart it with its data, press Ctrl-C and run this again", "warning: "))
 
     def mute(self) -> None:
         """Drop all further messages."""
