@@ -63,6 +63,7 @@ class Worker:
         calls = Mock(call_primary=self._call, map=Mock(table=AsyncMock(return_value=TABLE)))
         self.router = TaskRouter(Mock(timeout_s=5), calls)
         self.router.catalog = Mock(current=CATALOG, get=AsyncMock(return_value=CATALOG), instance_id="")
+        self.router.catalog.submit_with_definition = lambda _, submit: submit(CATALOG)
 
     async def _call(self, place: int, attempt: Callable[..., Awaitable[Any]], timeout_s: float, request: Any) -> Any:
         return await attempt(Mock(tasks=Mock(SubmitTasks=self._submit, ReportRefusals=self._report)), timeout_s)
