@@ -2,7 +2,7 @@
 
 from importlib import import_module
 
-from worker_agent.common.process.bytecode import use_second_cache
+from worker_agent.base.process.bytecode import use_second_cache
 
 TYPE_CHECKING = False  # Importing `typing` would delay every cron run.
 use_second_cache()  # Here, so that it precedes all imports of a handler process.

@@ -1,1 +1,1 @@
-"""The features for apps and their users. They build on the cluster's features, which do not import them."""
+"""The agent platform's features for apps and their users, and the commands that deploy and run an app."""

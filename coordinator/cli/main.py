@@ -27,7 +27,7 @@ COMMANDS = (
     CliCommand(
         "status", "coordinator.cli.status:status", "Show the cluster's problems and resources, or check every daemon."
     ),
-    CliCommand("models", "coordinator.cli.models:models", "Check that a model and its key work."),
+    CliCommand("models", "coordinator.apps.deployments.cli.models:models", "Check that a model and its key work."),
     CliCommand("nodes", "coordinator.cli.nodes:nodes", "Inspect, admit, drain or remove workers."),
     CliCommand("machines", "coordinator.cli.removal:machines", "Remove a machine with its master and its workers."),
     CliCommand("shards", "coordinator.cli.shards:shards", "Inspect, locate, split and merge shards."),
@@ -51,10 +51,10 @@ COMMANDS = (
     CliCommand("certs", "coordinator.cli.certs:certs", "Issue, inspect, revoke and rotate certificates."),
     CliCommand(
         "serve",
-        "coordinator.cli.serve.command:serve",
+        "coordinator.apps.serve.command:serve",
         "Run a durable cluster on this machine: one master, and a worker for about every four cores.",
     ),
-    CliCommand("dev", "coordinator.cli.dev:dev", "Run a cluster on this machine until Ctrl-C."),
+    CliCommand("dev", "coordinator.apps.dev.command:dev", "Run a cluster on this machine until Ctrl-C."),
     CliCommand("completion", "coordinator.cli.completion:completion", "Print a shell completion script."),
     *(command for feature in FEATURES for command in feature.commands),
 )

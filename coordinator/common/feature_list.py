@@ -141,16 +141,18 @@ FEATURES: tuple[Feature, ...] = (
         commands=(
             CliCommand(
                 "deploy",
-                "coordinator.cli.deploy.command:deploy",
+                "coordinator.apps.deployments.cli.command:deploy",
                 "Deploy the app to every instance, without an outage.",
             ),
             CliCommand(
                 "releases",
-                "coordinator.cli.deploy.releases:releases",
+                "coordinator.apps.deployments.cli.releases:releases",
                 "List, roll back, reload or remove the app's releases.",
             ),
             CliCommand(
-                "env", "coordinator.cli.deploy.env:env", "Set, unset or list the app's variables, such as API keys."
+                "env",
+                "coordinator.apps.deployments.cli.env:env",
+                "Set, unset or list the app's variables, such as API keys.",
             ),
         ),
     ),
@@ -210,7 +212,7 @@ FEATURES: tuple[Feature, ...] = (
         commands=(
             CliCommand(
                 "users",
-                "coordinator.cli.backup.user:users",
+                "coordinator.apps.users.cli.restore:users",
                 "Show, suspend, export, import or erase one user.",
             ),
         ),

@@ -1,1 +1,1 @@
-"""The fleet's layer: durable tasks, and their balancing, scaling, quotas and monitoring."""
+"""The agent platform's durable tasks, and their balancing, scaling, quotas and monitoring."""

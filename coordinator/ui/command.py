@@ -11,12 +11,12 @@ from contextlib import suppress
 import click
 import psutil
 
+from coordinator.apps.tokens.sign_in import sign_in_link
 from coordinator.client import AsyncClusterClient, ClusterClient
 from coordinator.common.config.addresses import is_loopback
 from coordinator.common.console.output import echo
 from coordinator.common.console.session import Session, pass_session
 from coordinator.common.model.extras import check_extra
-from coordinator.features.auth.tokens.sign_in import sign_in_link
 
 
 @click.command()

@@ -14,14 +14,14 @@ from dataclasses import dataclass, field
 from aiohttp import web
 from cachetools import TTLCache
 
+from coordinator.apps.tokens.sign_in import redeem
+from coordinator.apps.tokens.verifier import TokenVerifier
 from coordinator.common.model.errors import Forbidden, Unauthenticated
 from coordinator.common.runtime.http.listener import admit_caller
 from coordinator.common.tls.authorization import is_allowed
 from coordinator.common.tls.certificates import Role
 from coordinator.features.auth.tokens.client import AsyncTokensClient
 from coordinator.features.auth.tokens.model import SIGN_IN_ROLE, Token
-from coordinator.features.auth.tokens.sign_in import redeem
-from coordinator.features.auth.tokens.verifier import TokenVerifier
 
 API = "/coordinator.v1."
 STATUS = "ClusterService/GetStatus"

@@ -15,6 +15,8 @@ from urllib.parse import parse_qsl, urlencode
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from coordinator.apps.common.web.assets import Assets
+from coordinator.apps.tokens.verifier import TokenVerifier
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model import SystemClock
@@ -22,8 +24,6 @@ from coordinator.common.model.errors import CoordinatorError, IndefiniteError, T
 from coordinator.common.runtime.http.listener import PUBLIC_PORT, HttpListener
 from coordinator.common.runtime.http.server import STOP_TIMEOUT_S
 from coordinator.common.tls import attribution, audit
-from coordinator.common.web.assets import Assets
-from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.ui.authority import client_for
 from coordinator.ui.cache import ReadCache, is_outage
 from coordinator.ui.navigation import unused_sections

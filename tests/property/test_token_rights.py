@@ -38,7 +38,7 @@ from coordinator.fleet.tasks.model import parse_priority
 from coordinator.fleet.tasks.waits import admits, sender_rules
 from tests.support.fakes.tokens import Tokens
 from tests.support.virtual_time import skipping_waits
-from worker_agent.cluster.blobs.rights import check_may_name
+from worker_agent.tasks.blobs.rights import check_may_name
 from worker_agent.tasks.gateway.routes import TaskRoutes
 from worker_agent.tasks.rpc.callers import Caller, Callers
 from worker_agent.tasks.rpc.service import _check_may_use_secrets

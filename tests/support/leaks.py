@@ -3,8 +3,8 @@
 import psutil
 
 from tests.support.handlers import worker_of
+from worker_agent.base.process.cgroup_limits import memory_for_app
 from worker_agent.cluster.telemetry.resources import own_bytes
-from worker_agent.common.process.cgroup_limits import memory_for_app
 
 NEARLY_FULL_SHARE = 0.97
 

@@ -11,7 +11,7 @@ from coordinator.api.v1.link_pb2_grpc import add_LinkServiceServicer_to_server
 from coordinator.common.runtime.endpoints import WorkerPort
 from coordinator.common.runtime.grpc.handlers import generic_handlers_only
 from coordinator.common.tls.interceptor import AuthorizationInterceptor
-from worker_agent.common.link.server import LinkServer
+from worker_agent.base.link.server import LinkServer
 
 
 @asynccontextmanager

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.apps.dev.quickstart import save_directory
 from coordinator.client import ClusterClient, connect
 from coordinator.common.config.sdk import SandboxSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import TaskFailed
 from coordinator.common.runtime.windows import jobs
 from coordinator.local.local_cluster import make_config
-from coordinator.local.quickstart import save_directory
 from tests.support.cluster import with_relaxed_elections
 from tests.support.waiting import WAIT_S, wait_until
 from tests.windows import agent

@@ -15,7 +15,7 @@ from coordinator.common.runtime.windows import acl
 from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import ca_files, create_ca
 from tests.unit.coordinator.core.raft.test_snapshot import LateExecutor, make_store, snapshot_at, write
-from worker_agent.common.process import watchdog_main
+from worker_agent.base.process import watchdog_main
 
 pytestmark = pytest.mark.windows
 

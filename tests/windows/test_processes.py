@@ -16,8 +16,8 @@ from coordinator.common.model.clock import SystemClock
 from coordinator.common.runtime import signals
 from tests.integration.worker_agent.cluster.cron.test_launcher import FAILED, SETTINGS, Desk, script
 from tests.windows.support import needs_real_windows, wait_gone
-from worker_agent.common.process.child import RunProcess
-from worker_agent.common.process.watchdog import Watchdog
+from worker_agent.base.process.child import RunProcess
+from worker_agent.base.process.watchdog import Watchdog
 from worker_agent.tasks.quotas.process_limits import limit_process
 
 pytestmark = pytest.mark.windows
@@ -31,7 +31,7 @@ os.write(1, b"%d %d\\n" % (os.getpid(), child.pid))
 TREE = [sys.executable, "-c", START_UNMARKED_CHILD + "time.sleep(600)"]
 AGENT = f"""
 import asyncio, os, types
-from worker_agent.common.process.child import RunProcess
+from worker_agent.base.process.child import RunProcess
 async def main():
     sink = types.SimpleNamespace(feed=lambda data: os.write(1, data))
     run = await RunProcess.start({TREE!r}, os.environ, "dead", sink)

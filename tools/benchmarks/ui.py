@@ -18,13 +18,13 @@ from pathlib import Path
 from playwright.async_api import Page, async_playwright
 from prometheus_client.parser import text_string_to_metric_families
 
+from coordinator.apps.dev.dashboard import running_dashboard
+from coordinator.apps.dev.quickstart import with_example_jobs
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import SystemClock
 from coordinator.fleet.tasks.client import TaskRequest
 from coordinator.local.app import EXAMPLE_APP
-from coordinator.local.dashboard import running_dashboard
 from coordinator.local.local_cluster import LocalCluster, wait_until
-from coordinator.local.quickstart import with_example_jobs
 from coordinator.ui.cache import REFRESH_S
 from tools.benchmarks.cron.fake_workers import FakeWorkers
 from tools.benchmarks.result import OURS, Emit

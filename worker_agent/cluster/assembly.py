@@ -26,6 +26,7 @@ from coordinator.common.runtime.build import build_version
 from coordinator.common.tls.certificates import Role
 from coordinator.features.auth.access.guard import Guard
 from coordinator.features.auth.keys.grants import Grants
+from worker_agent.base.link.server import LinkServer
 from worker_agent.cluster.context import ASSIGNMENT_FILE, WorkerContext
 from worker_agent.cluster.labels import machine_labels
 from worker_agent.cluster.registration import Registrar
@@ -34,7 +35,6 @@ from worker_agent.cluster.session.empty_hosts import NoLaunches, NoShards
 from worker_agent.cluster.session.interface import SessionTimeouts
 from worker_agent.cluster.session.key_cache import KeyCache
 from worker_agent.cluster.session.machine import WorkerSession
-from worker_agent.common.link.server import LinkServer
 
 if TYPE_CHECKING:
     from worker_agent.cluster.data_parts import DataParts, ShardObserver, TaskHooks

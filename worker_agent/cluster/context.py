@@ -15,12 +15,12 @@ from coordinator.common.rpc.state.calls import StateCalls
 from coordinator.common.rpc.workers import WorkerLinks
 from coordinator.common.runtime.endpoints import WorkerPort
 from coordinator.common.tls.credentials import Credentials
+from worker_agent.base.link.client import Links
+from worker_agent.base.link.relay import Relays
+from worker_agent.base.process.confinement.plan import Confinement
 from worker_agent.cluster.session.assignments import AssignmentTracker, Stored
 from worker_agent.cluster.session.cluster_clock import ClusterClock
 from worker_agent.cluster.session.contact import LeaderContact
-from worker_agent.common.link.client import Links
-from worker_agent.common.link.relay import Relays
-from worker_agent.common.process.confinement.plan import Confinement
 
 ASSIGNMENT_FILE = "assignment.bin"
 STORES_DIRECTORY = "shards"

@@ -1,4 +1,4 @@
-"""What the worker daemon needs from the layers above it, which it may not import.
+"""What the worker daemon needs from the agent platform, which it may not import.
 
 Every worker has this part, because any shard may hold tasks. worker_agent/tasks/ implements it, and
 `coordinator.common.feature_list.TASK_LAYER` names its entry point.

@@ -1,1 +1,1 @@
-"""What the daemon and its handler processes both use. It imports neither of them."""
+"""The agent platform's code that both the daemon and its handler processes use. It imports neither of them."""

@@ -9,9 +9,9 @@ from __future__ import annotations
 import urllib.request
 from collections.abc import Sequence
 
+from coordinator.apps.common.normalization import split_url
 from coordinator.apps.connections.model import is_secure_url
 from coordinator.common.model.hosts import Destination
-from coordinator.common.model.normalization import split_url
 from worker_agent.common.sandbox.network import is_permitted
 from worker_agent.common.sandbox.policy import EgressPolicy
 from worker_agent.errors import Outage, PermanentError

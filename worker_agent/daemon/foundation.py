@@ -27,14 +27,14 @@ from coordinator.common.runtime.lock import DirectoryLock
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.tls import certificates
 from coordinator.common.tls.credentials import Credentials, daemon_credentials
+from worker_agent.base.link.client import Links
+from worker_agent.base.link.relay import Relays
+from worker_agent.base.process.confinement.plan import app_directory, plan_confinement, releases_directory
 from worker_agent.cluster.context import ASSIGNMENT_FILE, STORES_DIRECTORY, WorkerContext, find_shard_workers
 from worker_agent.cluster.session.assignments import AssignmentTracker, Stored, decode
 from worker_agent.cluster.session.cluster_clock import ClusterClock
 from worker_agent.cluster.session.contact import LeaderContact
 from worker_agent.cluster.task_layer import LoadConfig, OpenTaskLayer, TaskLayer
-from worker_agent.common.link.client import Links
-from worker_agent.common.link.relay import Relays
-from worker_agent.common.process.confinement.plan import app_directory, plan_confinement, releases_directory
 from worker_agent.daemon.link_methods import LINK_METHODS
 
 _log = logging.getLogger(__name__)

@@ -3,8 +3,8 @@
 Both ends need the list. It is not in server.py, because foundation.py creates the calling end before that is imported.
 """
 
+from worker_agent.base.link.relay import RELAY_METHOD
 from worker_agent.cluster.replication.transport import OPEN_METHOD
-from worker_agent.common.link.relay import RELAY_METHOD
 
 LINK_METHODS = (
     OPEN_METHOD,

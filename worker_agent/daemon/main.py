@@ -39,8 +39,8 @@ from coordinator.common.runtime.open_files import raise_open_file_limit
 from coordinator.common.runtime.reload import Reloader
 from coordinator.common.runtime.stalls import StallMonitor
 from coordinator.common.runtime.threads import in_thread
-from worker_agent.common.process.environment import is_secret
-from worker_agent.common.process.priority import lower_own_session_until, lower_priority
+from worker_agent.base.process.environment import is_secret
+from worker_agent.base.process.priority import lower_own_session_until, lower_priority
 
 if TYPE_CHECKING:  # An instance lowers its priority before it imports much.
     from coordinator.common.config.settings import ClusterConfig, WorkerSettings
@@ -190,7 +190,7 @@ def main(
 
 
 def _take_share(share: MachineShare) -> None:
-    from worker_agent.common.process.cgroup_limits import divide_limits
+    from worker_agent.base.process.cgroup_limits import divide_limits
 
     divide_limits(share.worker_count)
     for descriptor in (*share.gateway_descriptors, *share.critical_descriptors):
@@ -211,7 +211,7 @@ def _join_locally(record: Path, worker_id: str, join: _LoadConfig) -> tuple[_Loa
     """Join as an instance on a master's machine. Return what reads its configuration, and its environment file."""
     from coordinator.common.config.loader import load
     from coordinator.features.auth.enrolment.local_instance import LocalInstance
-    from worker_agent.common.process.confinement.policy import secrets_of_worker
+    from worker_agent.base.process.confinement.policy import secrets_of_worker
 
     instance = LocalInstance.read(record)
     env_file = load_env_file(instance.env_path, instance.fixed_names) if instance.env_path else None

@@ -32,10 +32,10 @@ from coordinator.common.runtime.grpc.errors import ErrorInterceptor
 from coordinator.common.runtime.grpc.handlers import Continuation, generic_handlers_only, placeholder, wrap_handler
 from coordinator.common.tls.credentials import add_port
 from coordinator.features.auth.access.guard import SERVICE_NAME
+from worker_agent.base.link.server import LinkServer
 from worker_agent.cluster.assembly import ClusterParts
 from worker_agent.cluster.context import WorkerContext
 from worker_agent.cluster.task_layer import TaskLayerParts
-from worker_agent.common.link.server import LinkServer
 from worker_agent.daemon.link_methods import LINK_METHODS
 
 STOP_GRACE_S = 1.0

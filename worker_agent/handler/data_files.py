@@ -1,4 +1,4 @@
-"""Tell `clusterctl dev` which files the app reads while it starts. coordinator/local/data_files.py watches them."""
+"""Tell `clusterctl dev` which files the app reads while it starts. coordinator/apps/dev/data_files.py watches them."""
 
 from __future__ import annotations
 

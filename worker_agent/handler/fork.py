@@ -26,8 +26,8 @@ import msgspec
 
 from coordinator.common.runtime.procfs import overwrite_in_proc
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
-from worker_agent.common.process.restrictions import landlock
-from worker_agent.common.process.watchdog_main import RUN_ID_VARIABLE
+from worker_agent.base.process.restrictions import landlock
+from worker_agent.base.process.watchdog_main import RUN_ID_VARIABLE
 from worker_agent.common.protocol.forking import (
     HANDLER_MODULE,
     PACKET_BYTES_MAX,

@@ -19,8 +19,8 @@ from coordinator.features.blobs.transfer import load_value, store_value
 from coordinator.fleet.tasks.losses import refuses_losses
 from coordinator.fleet.tasks.model import ERROR_CHARS_MAX
 from coordinator.fleet.tasks.unset_fields import add_to_arguments
+from worker_agent.base.process.release import release_advice
 from worker_agent.common.cache.private import key_prefix
-from worker_agent.common.process.release import release_advice
 from worker_agent.common.protocol.requests import Changes, Invocation, Runtime
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.errors import NonDeterministic, PermanentError, RetryAfter, Suspended, Throttled

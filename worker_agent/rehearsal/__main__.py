@@ -10,8 +10,8 @@ from typing import NoReturn
 from coordinator.apps.deployments.rehearsal.job import AppOutline, Failure, Job
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.fleet.tasks.model import catalog_of
-from worker_agent.common.process.environment import is_secret
-from worker_agent.common.process.release import enter_release
+from worker_agent.base.process.environment import is_secret
+from worker_agent.base.process.release import enter_release
 from worker_agent.handler.loader import add_app_directory, load_app
 from worker_agent.rehearsal.command import Command
 from worker_agent.rehearsal.effects import EffectGuard

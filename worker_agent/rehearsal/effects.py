@@ -18,8 +18,9 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any, NoReturn
 
-from worker_agent.common.process.restrictions import landlock, seccomp
-from worker_agent.common.process.restrictions.paths import is_within
+from worker_agent.base.process.restrictions import landlock
+from worker_agent.base.process.restrictions.paths import is_within
+from worker_agent.common.sandbox import seccomp
 from worker_agent.runtime.imports import patch_on_import
 
 _GRPC = "worker_agent.grpc"

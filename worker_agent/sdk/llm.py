@@ -14,12 +14,12 @@ from typing import Any, Protocol
 
 from pydantic import BaseModel
 
+from coordinator.apps.common.providers import OPENAI
 from coordinator.apps.threads.model import PHONE_THREAD
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.providers import OPENAI
 from coordinator.common.runtime.variables import setting
 from coordinator.fleet.tasks.differences import Difference
-from worker_agent.common.metrics import record
+from worker_agent.base.metrics import record
 from worker_agent.common.model_errors import ModelError
 from worker_agent.common.protocol.requests import JournalEntry
 from worker_agent.errors import NonDeterministic, Throttled

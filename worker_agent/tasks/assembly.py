@@ -36,20 +36,20 @@ from coordinator.common.metrics.samples import Sample
 from coordinator.common.runtime.background import run_in_background
 from coordinator.common.runtime.grpc.handlers import placeholder
 from coordinator.common.runtime.threads import in_thread
+from worker_agent.base.process.confinement.plan import app_directory
 from worker_agent.cluster.assembly import ClusterParts
 from worker_agent.cluster.context import WorkerContext
 from worker_agent.cluster.load.sampler import LoadSampler
 from worker_agent.cluster.load.utilization import AppLoad
 from worker_agent.cluster.task_layer import TaskTelemetry
 from worker_agent.cluster.telemetry.recorded import RecordedMetrics
-from worker_agent.cluster.telemetry.unserved import Unserved
-from worker_agent.common.process.confinement.plan import app_directory
-from worker_agent.common.process.stop_barrier import StopBarrier, wait_for_instances
 from worker_agent.common.protocol.settings import SdkSettings
+from worker_agent.tasks.load.unserved import Unserved
 from worker_agent.tasks.releases.mirror import ReleaseMirror
 from worker_agent.tasks.releases.store import ReleaseStore
 from worker_agent.tasks.rpc.app import AppService
 from worker_agent.tasks.rpc.authentication import Authentication
+from worker_agent.tasks.stop_barrier import StopBarrier, wait_for_instances
 from worker_agent.tasks.users.caches import InstanceUserService, UserCaches
 
 if TYPE_CHECKING:  # A worker without data, without an app or without a gateway does not load these.

@@ -12,9 +12,9 @@ from coordinator.apps.deployments.storage import ArchiveStorage
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.env_file import EnvironmentFile
 from coordinator.common.runtime.heap import import_in_thread, without_garbage_collection
+from worker_agent.base.process.confinement.plan import releases_directory
 from worker_agent.cluster.context import WorkerContext
 from worker_agent.cluster.task_layer import LoadConfig, TaskLayer, TaskLayerParts
-from worker_agent.common.process.confinement.plan import releases_directory
 from worker_agent.tasks.releases.store import ReleaseStore
 
 if TYPE_CHECKING:

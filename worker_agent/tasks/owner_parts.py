@@ -7,18 +7,18 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from coordinator.api.v1.session_pb2 import NodeMetrics
+from coordinator.apps.tokens.verifier import TokenVerifier
 from coordinator.client import AsyncClusterClient
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.background import run_in_background
 from coordinator.features.auth.keys.grants import Grants
-from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.fleet.tasks.schemas import check_validator
-from worker_agent.cluster.blobs.service import BlobService
 from worker_agent.cluster.context import WorkerContext
 from worker_agent.cluster.data_parts import DataParts, TaskHooks
-from worker_agent.cluster.telemetry.unserved import Unserved
+from worker_agent.tasks.blobs.service import BlobService
 from worker_agent.tasks.cron_launches import launch_task
 from worker_agent.tasks.jobless_loops import JoblessLoops
+from worker_agent.tasks.load.unserved import Unserved
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.retention import released_holders
 from worker_agent.tasks.quotas.service import QuotaService

@@ -11,8 +11,8 @@ import secrets
 from collections.abc import Iterable
 
 from coordinator.api.v1.connection_pb2 import OAuthGrant
+from coordinator.apps.common.normalization import split_url
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.normalization import split_url
 
 STATE_TTL_S = 600
 """Seconds after an authorization link's creation in which the OAuth redirect with its `state` is accepted."""

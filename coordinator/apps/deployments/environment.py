@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
 from coordinator.api.v1.release_pb2 import Deployment
+from coordinator.apps.common.providers import OPENAI, PROVIDERS, Provider, endpoint_provider
 from coordinator.apps.deployments.variables import variables_of_pools
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.environment import LLM_PREFIX
@@ -20,7 +21,6 @@ from coordinator.common.config.reader import Reader
 from coordinator.common.config.schema import to_table
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError
-from coordinator.common.model.providers import OPENAI, PROVIDERS, Provider
 
 KEY_OPTIONS = ("api_key", "api_key_file")
 """The part of [llm] that stays on its machine."""
@@ -36,7 +36,7 @@ class AppSettings:
     @property
     def providers(self) -> list[Provider]:
         """The usual providers, and the endpoints."""
-        return [*PROVIDERS, *(endpoint.provider for endpoint in self.llm.endpoints)]
+        return [*PROVIDERS, *map(endpoint_provider, self.llm.endpoints)]
 
     def url(self, provider: Provider) -> str:
         """Return where a provider's requests go."""

@@ -6,9 +6,9 @@ import re
 from collections.abc import Iterator
 
 from coordinator.api.v1.thread_pb2 import ThreadSearch
+from coordinator.apps.common.normalization import normalize, split_between_letters
 from coordinator.apps.threads.model import check_thread_id
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.normalization import normalize, split_between_letters
 
 QUERY_CHARS_MAX = 200
 MATCHES_DEFAULT = 20

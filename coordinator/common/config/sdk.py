@@ -19,7 +19,6 @@ from coordinator.common.model.options import (
     TableName,
     matches,
 )
-from coordinator.common.model.providers import Provider
 
 ResourceType = Literal["image", "media", "font", "stylesheet", "script"]
 _ADVICE = "with a percent-encoded password"
@@ -172,12 +171,6 @@ class EndpointSettings:
             report.reject((*path, "base_url"), "is empty; give the server's address")
         if ":" in self.name:
             report.reject(path, "has a colon in its name; remove it")
-
-    @property
-    def provider(self) -> Provider:
-        """The server as a provider."""
-        key_variables = (self.api_key_variable,) if self.api_key_variable else ()
-        return Provider(self.name, default_url=self.base_url.rstrip("/"), key_variables=key_variables)
 
 
 @dataclass(frozen=True, slots=True)

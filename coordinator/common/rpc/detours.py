@@ -3,7 +3,7 @@
 The other worker only copies bytes (LinkService.Relay), so TLS and authorization still run from end to end, and every
 kind of call works. A detour appears here as a loopback port. It is used only once the worker has answered through it
 and not directly, so a worker that is dead or merely slow has none. Workers find their own
-(worker_agent/common/link/relay.py).
+(worker_agent/base/link/relay.py).
 """
 
 from __future__ import annotations

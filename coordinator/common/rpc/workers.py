@@ -152,7 +152,7 @@ class WorkerLinks:
         """Hook that maps a worker's address and gRPC channel to the channel for task, dispatch and quota RPCs.
 
         The default returns the gRPC channel unchanged. A worker replaces the hook (`use_links`) to send most of these
-        RPCs over its worker-to-worker connections (worker_agent/common/link).
+        RPCs over its worker-to-worker connections (worker_agent/base/link).
         """
         self.dial_address: Callable[[str], str] = lambda address: address
         """Hook that maps a worker's address to the one to connect to, which is a loopback port if it is relayed.

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 TERMINAL_VARIABLE = "CLUSTERCTL_DEV_ENDPOINT"
-"""Holds "PORT:TOKEN" in the workers of `clusterctl dev`. coordinator/local/terminal.py describes the connection."""
+"""Holds "PORT:TOKEN" in the workers of `clusterctl dev`. coordinator/apps/dev/terminal.py describes the connection."""
 DATA_FILES_VARIABLE = "CLUSTERCTL_DEV_DATA_FILES"
-"""The same for their handler processes, and coordinator/local/data_files.py."""
+"""The same for their handler processes, and coordinator/apps/dev/data_files.py."""
 RELEASE_VARIABLE = "APP_RELEASE_DIRECTORY"
 """Where a process imports the app from, if that has a release with files."""
 FRAMEWORK = tuple(str(Path(__file__).parents[3] / name) for name in ("coordinator", "worker_agent"))

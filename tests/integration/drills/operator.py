@@ -15,13 +15,13 @@ import pytest
 
 from coordinator.api import records
 from coordinator.api.conversion import from_proto
+from coordinator.apps.dev.dashboard import running_dashboard
 from coordinator.cli.main import run
 from coordinator.client import ClusterClient
 from coordinator.common.config.sections.alerts import ChannelSettings
 from coordinator.common.config.sections.provisioner import ProvisionerSettings
 from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.local.dashboard import running_dashboard
 from coordinator.local.local_cluster import LocalCluster
 from tests.support import speed_up
 from tests.support.app_cluster import wait_for_instances

@@ -13,6 +13,7 @@ import pytest
 import requests
 from click.testing import CliRunner
 
+from coordinator.apps.dev.quickstart import with_cross_user_instances
 from coordinator.cli.main import cli
 from coordinator.client import ClusterClient, mint_user_token
 from coordinator.common.config.sections.sign_in import SignInSettings
@@ -20,7 +21,6 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.fleet.tasks.model import WEBHOOK_KEY_PREFIX
 from coordinator.local.local_cluster import LocalCluster
-from coordinator.local.quickstart import with_cross_user_instances
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 from tests.support.servers.issuer import Provider

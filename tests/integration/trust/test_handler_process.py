@@ -27,8 +27,8 @@ from tests.support.apps import intruder
 from tests.support.cluster import unique_name
 from tests.support.servers.programs import require_chromium
 from tests.support.waiting import WAIT_S, wait_until
-from worker_agent.common.process.exec_limited import command_line
-from worker_agent.common.process.restrictions.kernel import SIGNALS_ABI, landlock_abi
+from worker_agent.base.process.exec_limited import command_line
+from worker_agent.base.process.restrictions.kernel import SIGNALS_ABI, landlock_abi
 
 pytestmark = [pytest.mark.full, pytest.mark.skipif(landlock_abi() < SIGNALS_ABI, reason="needs Linux 6.12")]
 

@@ -35,6 +35,7 @@ from coordinator.api.v1.session_pb2_grpc import SessionServiceStub
 from coordinator.api.v1.state_pb2_grpc import StateServiceStub
 from coordinator.api.v1.task_pb2 import SubmitTasksRequest
 from coordinator.api.v1.thread_pb2 import ThreadRange
+from coordinator.apps.dev.quickstart import with_cross_user_instances
 from coordinator.client import ClusterClient, TaskRequest
 from coordinator.common.config.addresses import split_address
 from coordinator.common.config.settings import ClusterConfig
@@ -50,7 +51,6 @@ from coordinator.fleet.tasks.model import task_hash
 from coordinator.fleet.tasks.waits import new_signal
 from coordinator.local.daemons import Daemon
 from coordinator.local.local_cluster import LocalCluster
-from coordinator.local.quickstart import with_cross_user_instances
 from tests.support.access import address_of, certify, clusterctl, error_of
 from tests.support.cluster import Cluster, unique_name
 from tests.support.files import list_files
@@ -59,8 +59,8 @@ from tests.support.hostile import Hostile, attach
 from tests.support.owners import owner_of
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev.environment import ROOT
-from worker_agent.common.link.client import Links
-from worker_agent.common.link.relay import RELAY_METHOD
+from worker_agent.base.link.client import Links
+from worker_agent.base.link.relay import RELAY_METHOD
 from worker_agent.daemon.link_methods import LINK_METHODS
 
 pytestmark = pytest.mark.full

@@ -53,8 +53,8 @@ os.execve = lambda path, command, variables: print(json.dumps([command, variable
 bootstrap.main(sys.argv[1:])
 """
 COMMANDS = {
-    "serve": ["coordinator.cli.serve.command:serve", "serve"],
-    "serve install": ["coordinator.cli.serve.command:install", "serve", "install"],
+    "serve": ["coordinator.apps.serve.command:serve", "serve"],
+    "serve install": ["coordinator.apps.serve.command:install", "serve", "install"],
     "nodes join": ["coordinator.cli.join_leave:join", "nodes", "join", "w4"],
     "windows install": ["coordinator.windows.cli.commands:install", "windows", "install", "worker"],
     "worker-agent": ["worker_agent.main:main", "--id", "w4"],

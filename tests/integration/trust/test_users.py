@@ -13,16 +13,16 @@ import requests
 from click.testing import CliRunner
 
 from coordinator.api.v1 import task_pb2, task_pb2_grpc
+from coordinator.apps.dev.dashboard import running_dashboard
+from coordinator.apps.dev.quickstart import with_cross_user_instances
+from coordinator.apps.tokens.sign_in import sign_in_link
 from coordinator.cli.main import cli
 from coordinator.client import ClusterClient, QuotaExceeded, TaskFailed, mint_user_token
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import daemon_credentials, open_channel
-from coordinator.features.auth.tokens.sign_in import sign_in_link
-from coordinator.local.dashboard import running_dashboard
 from coordinator.local.local_cluster import LocalCluster
-from coordinator.local.quickstart import with_cross_user_instances
 from tests.support.app_cluster import app_cluster
 from tests.support.cluster import unique_name
 from tests.support.dashboard import Visitor

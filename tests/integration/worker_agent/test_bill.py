@@ -16,13 +16,13 @@ from uuid import uuid4
 import aiohttp
 import pytest
 
+from coordinator.apps.dev.dashboard import running_dashboard
 from coordinator.common.config.sdk import PriceSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.fleet.quotas.model import LEDGER_KEY
 from coordinator.fleet.quotas.policy import DEFAULT_USD_PER_DAY
 from coordinator.fleet.tasks.notices import DEFAULTS
-from coordinator.local.dashboard import running_dashboard
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster

@@ -18,7 +18,7 @@ from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import wait_for_instances
 from tests.support.gateway import gateway_address, gateway_cluster
 from tests.support.waiting import WAIT_S, wait_until
-from worker_agent.common.process.priority import BACKGROUND_NICE
+from worker_agent.base.process.priority import BACKGROUND_NICE
 
 pytestmark = pytest.mark.full
 

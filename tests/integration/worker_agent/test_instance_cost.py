@@ -31,8 +31,8 @@ from coordinator.common.tls.credentials import open_channel
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster, start_all
 from tests.support.waiting import WAIT_S, wait_until
-from worker_agent.common.process.confinement.plan import plan_confinement
-from worker_agent.common.process.restrictions import kernel
+from worker_agent.base.process.confinement.plan import plan_confinement
+from worker_agent.base.process.restrictions import kernel
 from worker_agent.tasks.executor.processes.process import CANCEL_GRACE_S
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /proc")

@@ -15,7 +15,7 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.local.daemons import program
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.waiting import WAIT_S, wait_until
-from worker_agent.common.process.priority import BACKGROUND_NICE, HANDLER_NICE
+from worker_agent.base.process.priority import BACKGROUND_NICE, HANDLER_NICE
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the priority is lowered only on Linux")
 

@@ -22,12 +22,12 @@ from tests.sim.tasks.scripts import CATALOG
 from tests.sim.tasks.shards import Primary
 from tests.support.fakes.grants import KEYS, make_grants
 from worker_agent.cluster.state.core import StateCore
-from worker_agent.cluster.state.embedded import locate_primary
 from worker_agent.cluster.state.interface import Elsewhere
 from worker_agent.cluster.state.routing import Reroute
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.store.tenant import Tenant
+from worker_agent.tasks.state.embedded import locate_primary
 
 if TYPE_CHECKING:
     from tests.sim.tasks.world import World

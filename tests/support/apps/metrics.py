@@ -5,7 +5,7 @@ import gc
 import sys
 
 from worker_agent import App, Context
-from worker_agent.common.metrics import record
+from worker_agent.base.metrics import record
 
 app = App()
 

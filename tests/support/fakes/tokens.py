@@ -4,6 +4,7 @@ from typing import Any
 
 from coordinator.api.v1.token_pb2 import SyncTokensResponse
 from coordinator.api.v1.token_types_pb2 import CreateToken
+from coordinator.apps.tokens.verifier import TokenVerifier
 from coordinator.common.model import SystemClock, WallMs
 from coordinator.common.model.errors import NoLeader
 from coordinator.common.model.options import DAY_S
@@ -12,7 +13,6 @@ from coordinator.core.machine.state import State
 from coordinator.features.auth.tokens.machine import TOKENS, create_token
 from coordinator.features.auth.tokens.model import hash_secret, new_secret
 from coordinator.features.auth.tokens.user_tokens import public_key
-from coordinator.features.auth.tokens.verifier import TokenVerifier
 
 
 class Tokens(SystemClock):

@@ -27,7 +27,7 @@ from coordinator.fleet.quotas.usage import add_model_call
 from coordinator.local.local_cluster import LocalCluster
 from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.tasks.systems import Testbed
-from worker_agent.common.link.client import Links
+from worker_agent.base.link.client import Links
 from worker_agent.daemon.link_methods import LINK_METHODS
 
 COPIES = 3

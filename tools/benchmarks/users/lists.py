@@ -10,8 +10,8 @@ from functools import partial
 
 import aiohttp
 
+from coordinator.apps.dev.dashboard import running_dashboard
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.local.dashboard import running_dashboard
 from coordinator.ui.security import SESSION_HEADER
 from tools.benchmarks.result import OURS, Emit, Params
 from tools.benchmarks.users.fleet import Fleet

@@ -2,7 +2,7 @@ r"""A rule for markdown-it-py that keeps paths and regular expressions as they w
 
 "\*" is an escape in "5\*3", and two characters in "C:\data\*.txt". The word around it decides. A writer who has
 left one backslash of a word unescaped has escaped none, so such a word is literal.
-The pages have the same rule in coordinator/common/web/static/backslashes.js.
+The pages have the same rule in coordinator/apps/common/web/static/backslashes.js.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Rules for markdown-it-py that keep formulas as they were written.
 
-The pages have the same rules in coordinator/common/web/static/formulas.js.
+The pages have the same rules in coordinator/apps/common/web/static/formulas.js.
 """
 
 from __future__ import annotations

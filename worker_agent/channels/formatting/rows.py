@@ -2,7 +2,7 @@
 
 The parser divides a row at every unescaped pipe, even in code, and drops the cells that the header has no column for.
 So a row that does not fit its header is divided again here.
-The pages have the same rule in coordinator/common/web/static/rows.js.
+The pages have the same rule in coordinator/apps/common/web/static/rows.js.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Store, serve and collect the blobs of the shards that this worker is primary of."""
+"""Store and collect the blobs of the shards that this worker is primary of."""

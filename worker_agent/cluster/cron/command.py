@@ -15,12 +15,12 @@ from coordinator.common.config.decoding import LIBRARY_DIRECTORY
 from coordinator.common.model import WallMs
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from coordinator.common.schedule.parser import format_wall
+from worker_agent.base.process import exec_limited
+from worker_agent.base.process.child import describe_exit
+from worker_agent.base.process.confinement.plan import NO_CONFINEMENT, Confinement
+from worker_agent.base.process.environment import is_secret
+from worker_agent.base.process.exec_limited import NOT_STARTED_STATUS
 from worker_agent.cluster.cron.output import LaunchKey
-from worker_agent.common.process import exec_limited
-from worker_agent.common.process.child import describe_exit
-from worker_agent.common.process.confinement.plan import NO_CONFINEMENT, Confinement
-from worker_agent.common.process.environment import is_secret
-from worker_agent.common.process.exec_limited import NOT_STARTED_STATUS
 
 IS_POSIX = os.name == "posix"
 SHARED_VARIABLES = ("PATH", "TZ", "LANG", "LANGUAGE", "LD_LIBRARY_PATH", "PYTHONHOME", "PYTHONPATH")

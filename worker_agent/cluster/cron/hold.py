@@ -13,7 +13,7 @@ import select
 import sys
 from contextlib import suppress
 
-from worker_agent.common.process.child import OutOfResources
+from worker_agent.base.process.child import OutOfResources
 
 
 class Hold:

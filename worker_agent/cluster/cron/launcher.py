@@ -49,6 +49,11 @@ from coordinator.common.model.clock import NO_LEASE
 from coordinator.common.model.cron import ROOT_USER
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.threads import in_thread
+from worker_agent.base.process.child import OutOfResources, RunProcess
+from worker_agent.base.process.confinement.plan import NO_CONFINEMENT, Confinement
+from worker_agent.base.process.exec_limited import NOT_STARTED_STATUS
+from worker_agent.base.process.finder import OrphanSweeper, RunFinder, kill_runs
+from worker_agent.base.process.watchdog import Watchdog
 from worker_agent.cluster.cron.command import (
     build_arguments,
     build_environment,
@@ -66,11 +71,6 @@ from worker_agent.cluster.cron.results import NEVER_RAN, ResultReporter
 from worker_agent.cluster.cron.start_limit import StartLimit, lower_priority_if_crowded
 from worker_agent.cluster.cron.task_launch import LaunchTask
 from worker_agent.cluster.labels import takes_root_jobs
-from worker_agent.common.process.child import OutOfResources, RunProcess
-from worker_agent.common.process.confinement.plan import NO_CONFINEMENT, Confinement
-from worker_agent.common.process.exec_limited import NOT_STARTED_STATUS
-from worker_agent.common.process.finder import OrphanSweeper, RunFinder, kill_runs
-from worker_agent.common.process.watchdog import Watchdog
 
 _log = logging.getLogger(__name__)
 SHUTDOWN_REASON = "the worker agent is shutting down"

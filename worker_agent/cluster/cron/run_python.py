@@ -27,7 +27,7 @@ from importlib.machinery import PathFinder
 from typing import Any
 
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
-from worker_agent.common.process.release import enter_release
+from worker_agent.base.process.release import enter_release
 
 STATUS_MAX = 255
 """Exit statuses have 8 bits, so 256 would be reported as success."""

@@ -16,9 +16,9 @@ from functools import cache
 import psutil
 
 from coordinator.common.runtime.cgroups import usable_cores
+from worker_agent.base.process.cgroup_limits import read_limits
+from worker_agent.base.process.priority import lower_session_priority
 from worker_agent.cluster.cron.hold import Hold
-from worker_agent.common.process.cgroup_limits import read_limits
-from worker_agent.common.process.priority import lower_session_priority
 
 START_S_MAX = 0.5
 """A program counts as starting while it wants a CPU, for at most this long, so busy jobs cannot hold back others."""

@@ -9,11 +9,11 @@ import psutil
 from coordinator.api.v1.session_pb2 import NodeMetrics
 from coordinator.common.runtime.cgroups import usable_cores
 from coordinator.common.runtime.ticks import Activity, next_tick
+from worker_agent.base.process.cgroup_limits import machine_share, read_app_memory_bytes, read_limits
 from worker_agent.cluster.load.meter import UtilizationMeter
 from worker_agent.cluster.load.utilization import AppLoad
 from worker_agent.cluster.telemetry.reporter import MetricsReporter
 from worker_agent.cluster.telemetry.system import compute_metrics, read_counters
-from worker_agent.common.process.cgroup_limits import machine_share, read_app_memory_bytes, read_limits
 
 SAMPLE_INTERVAL_S = 2.0
 """About as often as an instance reports its load to the dispatchers. An idle worker samples less often."""

@@ -22,8 +22,8 @@ from coordinator.common.model.errors import CoordinatorError, Forbidden, Invalid
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.common.tls.interceptor import caller_of
-from worker_agent.common.link.calls import WINDOW_BYTES, Call
-from worker_agent.common.link.client import CONNECT_S, Links
+from worker_agent.base.link.calls import WINDOW_BYTES, Call
+from worker_agent.base.link.client import CONNECT_S, Links
 
 OPEN_METHOD = "/coordinator.v1.ReplicationService/Open"
 QUEUE_BYTES_MAX = 64 << 20

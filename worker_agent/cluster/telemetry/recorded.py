@@ -26,14 +26,14 @@ class RecordedMetrics:
         """The mean thinking time at the last call of `samples`, for the load balancer."""
 
     def add(self, events: Iterable[tuple[str, str, float, int]]) -> None:
-        """Add rows from `worker_agent.common.metrics.drain`."""
+        """Add rows from `worker_agent.base.metrics.drain`."""
         for pool, name, total, count in events:
             if name in METRICS:  # A handler process that started after an upgrade may know more metrics.
                 self._seen.add((pool, name))
                 self._events.add((pool, name), total, count)
 
     def add_latencies(self, rows: Iterable[tuple[str, str, str, int, int]]) -> None:
-        """Add rows from `worker_agent.common.metrics.drain_latencies`."""
+        """Add rows from `worker_agent.base.metrics.drain_latencies`."""
         for name, pool, task_class, bucket, count in rows:
             if name in LATENCIES and 0 <= bucket <= BUCKET_MAX and 0 < count < 1 << 32:
                 self.observations[name, pool, task_class, bucket] += count
@@ -45,7 +45,7 @@ class RecordedMetrics:
             self._gauges[process] = gauges
 
     def add_notes(self, notes: Iterable[tuple[str, str, str]]) -> None:
-        """Add rows from `worker_agent.common.metrics.notes`."""
+        """Add rows from `worker_agent.base.metrics.notes`."""
         self._notes.update(((pool, name), cause) for pool, name, cause in notes if name in METRICS)
 
     def samples(self, now_s: float) -> defaultdict[Subject, Sample]:

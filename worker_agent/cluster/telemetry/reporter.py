@@ -20,10 +20,10 @@ from coordinator.common.model.options import DAY_S
 from coordinator.common.runtime.threads import in_thread
 from coordinator.features.auth.tokens.expiry import describe_expiry
 from coordinator.features.auth.tokens.model import Token
+from worker_agent.base.metrics import CollectionCounter
 from worker_agent.cluster.telemetry.histograms import HistogramReporter
 from worker_agent.cluster.telemetry.recorded import THIS_NODE, RecordedMetrics
 from worker_agent.cluster.telemetry.resources import ResourceSampler
-from worker_agent.common.metrics import CollectionCounter
 
 FIRST_SAMPLE_S = 2.0
 DISPATCHER_INTERVAL_S_MIN = 0.4

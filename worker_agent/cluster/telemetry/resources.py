@@ -15,8 +15,8 @@ from typing import NamedTuple
 import psutil
 
 from coordinator.common.runtime.cgroups import read_cgroup_limits, read_text, usable_cores
-from worker_agent.common.process import tree
-from worker_agent.common.process.cgroup_limits import own_share, read_app_memory_bytes
+from worker_agent.base.process import tree
+from worker_agent.base.process.cgroup_limits import own_share, read_app_memory_bytes
 
 UNAVAILABLE = (OSError, RuntimeError, AttributeError, ValueError, LookupError, psutil.Error)
 PACKETS_MIN = 100

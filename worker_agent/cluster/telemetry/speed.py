@@ -20,7 +20,7 @@ from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.files import PRIVATE_FILE_MODE, sync_file
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.runtime.ticks import Activity, until_tick_s
-from worker_agent.common.link.client import Links
+from worker_agent.base.link.client import Links
 
 INTERVAL_S = 1.0
 SAMPLES_KEPT, SAMPLES_MIN = 5, 3

@@ -29,7 +29,7 @@ from coordinator.common.model import errors
 from coordinator.common.runtime.background import start_eagerly
 from coordinator.common.runtime.loop_budget import call_in_slices
 from coordinator.fleet.tasks.model import ERROR_CHARS_MAX
-from worker_agent.common.link.frames import FrameProtocol
+from worker_agent.base.link.frames import FrameProtocol
 from worker_agent.common.protocol.requests import Request, Response
 
 ENDPOINT_VARIABLE = "TASK_EXECUTOR_ENDPOINT"

@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from coordinator.common.config.sdk import SandboxSettings
-from worker_agent.common.process import tree
-from worker_agent.common.process.restrictions import kernel, seccomp
+from worker_agent.base.process import tree
+from worker_agent.base.process.restrictions import kernel
+from worker_agent.common.sandbox import seccomp
 from worker_agent.common.sandbox.mounts import Mounts
 
 WORKSPACE = "/workspace"

@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from coordinator.common.runtime.delegation import UNIFIED, enable_controllers, own_groups, vacate, write_control
+from coordinator.apps.common.delegation import UNIFIED, enable_controllers, own_groups, vacate, write_control
 from worker_agent.common.sandbox.processes import TASKS_MAX, Processes
 
 if sys.platform != "win32":

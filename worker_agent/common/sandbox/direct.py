@@ -13,8 +13,8 @@ from functools import partial
 
 import psutil
 
-from worker_agent.common.process import tree
-from worker_agent.common.process.watchdog_main import RUN_ID_VARIABLE
+from worker_agent.base.process import tree
+from worker_agent.base.process.watchdog_main import RUN_ID_VARIABLE
 from worker_agent.common.sandbox.client import Child
 from worker_agent.common.sandbox.output import LINE_BYTES_MAX
 

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from coordinator.common.runtime.shielding import shield
-from worker_agent.common.process.restrictions.paths import is_within
+from worker_agent.base.process.restrictions.paths import is_within
 from worker_agent.common.sandbox.bubblewrap import WORKSPACE, Bubblewrap, StartError
 from worker_agent.common.sandbox.cgroups import Cgroups, Group
 from worker_agent.common.sandbox.disk import DiskLimit

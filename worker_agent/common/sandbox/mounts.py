@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Iterable, Sequence
 
 from coordinator.common.config.sdk import SandboxSettings
-from worker_agent.common.process.restrictions.paths import is_within, route
+from worker_agent.base.process.restrictions.paths import is_within, route
 
 _SYSTEM = ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64")
 _ETC = (

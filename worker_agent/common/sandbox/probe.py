@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.files import remove_tree
 from coordinator.common.runtime.threads import in_thread
-from worker_agent.common.process.temporary import create_directory
+from worker_agent.base.process.temporary import create_directory
 from worker_agent.common.sandbox.bubblewrap import StartError
 from worker_agent.common.sandbox.client import SandboxClient
 from worker_agent.common.sandbox.host import Sandbox

@@ -38,6 +38,7 @@ _OWN_MODULES = (
     "worker_agent.sdk.",
     "worker_agent.runtime.",
     "worker_agent.common.",
+    "worker_agent.base.",
     "worker_agent.integrations.",
     "coordinator.",
 )

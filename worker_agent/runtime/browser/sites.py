@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-from coordinator.common.model.normalization import split_url
+from coordinator.apps.common.normalization import split_url
 from worker_agent.common.conversation.quoting import typed_text
 
 TEXT_CHARS_MAX = 200_000

@@ -23,9 +23,9 @@ from cachetools import LRUCache
 from coordinator.common.model.clock import Clock, SystemClock
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.shielding import shield
+from worker_agent.base.metrics import record
 from worker_agent.common.cache.private import disk_path
 from worker_agent.common.cache.stores import DiskStore, PostgresStore, RedisStore
-from worker_agent.common.metrics import record
 from worker_agent.common.protocol.settings import CacheTuning, SdkSettings
 from worker_agent.runtime.cache.entry import CachedValue
 from worker_agent.runtime.cache.tier import Tier, UserTier

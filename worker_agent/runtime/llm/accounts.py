@@ -10,11 +10,7 @@ from enum import Enum
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from coordinator.common.config.environment import REPLACED_URL_VARIABLE, STAND_IN_URL_VARIABLE
-from coordinator.common.config.sdk import LlmSettings
-from coordinator.common.config.text_files import read_text
-from coordinator.common.model.errors import ConfigError
-from coordinator.common.model.providers import (
+from coordinator.apps.common.providers import (
     ANTHROPIC,
     AZURE,
     BEDROCK,
@@ -24,7 +20,12 @@ from coordinator.common.model.providers import (
     OPENROUTER,
     VERTEX,
     Provider,
+    endpoint_provider,
 )
+from coordinator.common.config.environment import REPLACED_URL_VARIABLE, STAND_IN_URL_VARIABLE
+from coordinator.common.config.sdk import LlmSettings
+from coordinator.common.config.text_files import read_text
+from coordinator.common.model.errors import ConfigError
 
 NO_KEY = "no-key"
 """The placeholder API key of an account without one, as at a private server. The providers' clients require a key."""
@@ -120,7 +121,8 @@ class Accounts:
     def __init__(self, settings: LlmSettings, environment: Mapping[str, str] | None = None) -> None:
         self._environment = os.environ if environment is None else environment
         self._settings = settings
-        self._prefixes = PREFIXES | {each.name: (each.provider, Api.CHAT_COMPLETIONS) for each in settings.endpoints}
+        endpoints = {each.name: (endpoint_provider(each), Api.CHAT_COMPLETIONS) for each in settings.endpoints}
+        self._prefixes = PREFIXES | endpoints
         self._stand_in_url = self._environment.get(STAND_IN_URL_VARIABLE, "")
         self._replaced_url = ""
         if self._stand_in_url:

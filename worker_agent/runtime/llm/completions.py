@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakValueDictionary
 
+from coordinator.apps.common.providers import OPENAI
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.providers import OPENAI
-from worker_agent.common.metrics import record
+from worker_agent.base.metrics import record
 from worker_agent.common.model_errors import ModelError, ModelOutage, is_sent, transport_error
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.batching import TaskBatcher

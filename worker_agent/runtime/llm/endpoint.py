@@ -6,10 +6,10 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from coordinator.apps.common.providers import OPENAI
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import requires_extra
-from coordinator.common.model.providers import OPENAI
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.runtime.llm.accounts import NO_KEY, Accounts
 from worker_agent.runtime.llm.providers import KeyOwner, Providers

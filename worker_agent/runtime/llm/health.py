@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from worker_agent.common.metrics import current_pool, note, record
+from worker_agent.base.metrics import current_pool, note, record
 from worker_agent.common.model_errors import ModelError, ModelRefusal
 
 WAITING_S = 5.0

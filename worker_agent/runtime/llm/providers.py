@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from cachetools import LRUCache
 
 from coordinator.common.model.usage import Usage
-from worker_agent.common.metrics import record
+from worker_agent.base.metrics import record
 from worker_agent.common.model_errors import ModelError
 from worker_agent.runtime.llm.reading import PartialReply
 from worker_agent.runtime.metering.call import ModelRequest

@@ -9,9 +9,9 @@ import asyncio
 import os
 from collections.abc import Mapping
 
+from coordinator.apps.common.providers import BEDROCK, VERTEX
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError, InvalidRequest
-from coordinator.common.model.providers import BEDROCK, VERTEX
 from worker_agent.common.protocol.commands import CallChangedModels, ModelVerdict
 from worker_agent.runtime.llm.accounts import NO_KEY, Account, Accounts, Api, ModelName
 from worker_agent.runtime.llm.library.catalog import import_factory

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
 from urllib.parse import urlsplit
 
-from coordinator.common.model.providers import AZURE
+from coordinator.apps.common.providers import AZURE
 from worker_agent.common.conversation.history import Turn
 from worker_agent.runtime.llm.accounts import Accounts, Api, ModelName
 from worker_agent.runtime.llm.sent_history import Comparison, Prompt, compare

@@ -18,8 +18,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
-from worker_agent.common.process.bytecode import BYTECODE_VARIABLE
-from worker_agent.common.process.exec_limited import command_line
+from worker_agent.base.process.bytecode import BYTECODE_VARIABLE
+from worker_agent.base.process.exec_limited import command_line
 from worker_agent.runtime.metering.attribution import current_owner
 from worker_agent.runtime.parsing.turns import UserTurns
 

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Literal, NamedTuple
 
-from worker_agent.common.process.restrictions.paths import SYMLINKS_MAX
+from worker_agent.base.process.restrictions.paths import SYMLINKS_MAX
 from worker_agent.common.sandbox.bubblewrap import WORKSPACE
 
 IS_POSIX = sys.platform != "win32"

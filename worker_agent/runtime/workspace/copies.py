@@ -15,7 +15,7 @@ from contextvars import Context
 from dataclasses import dataclass, field
 
 from coordinator.common.runtime.files import remove_tree
-from worker_agent.common.process.temporary import own_directory
+from worker_agent.base.process.temporary import own_directory
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.common.sandbox.disk import measure_spare_bytes
 from worker_agent.runtime.workspace.inventory import Listing

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
-from worker_agent.common.process.restrictions import kernel
+from worker_agent.base.process.restrictions import kernel
 from worker_agent.runtime.workspace.beneath import Directory, check_regular
 
 BATCH_SIZE = 64

@@ -19,7 +19,7 @@ import struct
 import sys
 from collections import defaultdict
 
-from worker_agent.common.process.restrictions import kernel
+from worker_agent.base.process.restrictions import kernel
 from worker_agent.runtime.workspace.allowance import Allowance
 
 WHOLE_TREE = ""

@@ -1,4 +1,4 @@
-"""A worker's connection to the `clusterctl dev` that started it. coordinator/local/terminal.py has the messages.
+"""A worker's connection to the `clusterctl dev` that started it. coordinator/apps/dev/terminal.py has the messages.
 
 Invariant: sending never waits, so a terminal that is paused or gone cannot stall the worker.
 """

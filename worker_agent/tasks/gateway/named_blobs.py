@@ -11,7 +11,7 @@ from coordinator.features.blobs import transfer
 from coordinator.features.blobs.client import PAGE_NAMES
 from coordinator.features.blobs.reference import name_key
 from coordinator.features.blobs.remote import RemoteBlobs
-from worker_agent.cluster.blobs.rights import check_may_name
+from worker_agent.tasks.blobs.rights import check_may_name
 from worker_agent.tasks.gateway import blobs, schema
 from worker_agent.tasks.gateway.responses import json_response
 from worker_agent.tasks.gateway.routes import TaskRoutes, audited, parse_query

@@ -16,19 +16,19 @@ from contextlib import AsyncExitStack
 from functools import partial
 
 from coordinator.api.v1.session_pb2 import NodeMetrics
+from coordinator.apps.tokens.verifier import TokenVerifier
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.addresses import join_address, split_address
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.sockets import listen
-from coordinator.features.auth.tokens.verifier import TokenVerifier
 from worker_agent.cluster.context import WorkerContext
 from worker_agent.cluster.load.loops import LoopUse
-from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.tasks.executor.executor import Executor
 from worker_agent.tasks.gateway.process.protocol import Listen, WorkerView
 from worker_agent.tasks.gateway.process.supervisor import UPDATE_INTERVAL_S, GatewaySupervisor
 from worker_agent.tasks.gateway.server import LINGER_S, Gateway
 from worker_agent.tasks.gateway.webhook_host import ExecutorWebhooks
+from worker_agent.tasks.load.unserved import Unserved
 
 GATEWAY_STATUS_VERSION = 3
 """The cluster version from which heartbeats describe the gateway's process."""

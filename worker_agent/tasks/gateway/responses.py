@@ -13,8 +13,8 @@ from coordinator.api.v1.task_pb2 import TaskOutput
 from coordinator.common.model.errors import CoordinatorError, Overloaded, PayloadTooLarge, QuotaExceeded, TooBusy
 from coordinator.common.runtime.grpc.errors import error_status, log_internal_error
 from coordinator.fleet.tasks.edge.model import BUSY_HEADER
-from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.tasks.gateway import schema
+from worker_agent.tasks.load.unserved import Unserved
 
 UNSERVED = web.AppKey("unserved", Unserved)
 _HTTP_STATUS = {

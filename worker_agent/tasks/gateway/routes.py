@@ -20,6 +20,7 @@ from aiohttp import web
 from pydantic import ValidationError
 
 from coordinator.api.v1 import task_pb2
+from coordinator.apps.tokens.verifier import TokenVerifier
 from coordinator.common.model.clock import check_period
 from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.errors import (
@@ -37,7 +38,6 @@ from coordinator.common.runtime.http.listener import admit_caller, hold_refusal
 from coordinator.common.tls import audit
 from coordinator.features.auth.tokens.model import Token, check_may_sign
 from coordinator.features.auth.tokens.user_tokens import mint_user_token
-from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX, parse_reference
 from coordinator.fleet.tasks.edge.model import PROXY_KEY_PREFIX
 from coordinator.fleet.tasks.history import LogLine, Step

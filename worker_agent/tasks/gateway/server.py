@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 
 from aiohttp import web
 
+from coordinator.apps.tokens.verifier import TokenVerifier
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.addresses import join_address
 from coordinator.common.config.sections.sign_in import SignInSettings
@@ -24,10 +25,8 @@ from coordinator.common.runtime.http.listener import PUBLIC_PORT, HttpListener, 
 from coordinator.common.runtime.http.server import STOP_TIMEOUT_S
 from coordinator.common.tls import audit
 from coordinator.common.tls.credentials import Credentials
-from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.features.blobs.reference import PAYLOAD_INLINE_BYTES_MAX
 from coordinator.fleet.tasks.edge.model import ANONYMOUS_HEADER, INSTANCE_HEADER, USER_HEADER
-from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.tasks.gateway.chat_page.routes import ChatPageRoutes
 from worker_agent.tasks.gateway.completions import ChatRoutes
 from worker_agent.tasks.gateway.connections import ConnectionRoutes
@@ -46,6 +45,7 @@ from worker_agent.tasks.gateway.threads import ThreadRoutes
 from worker_agent.tasks.gateway.usage import count_usage
 from worker_agent.tasks.gateway.watched import serve_watched
 from worker_agent.tasks.gateway.webhooks import WebhookHost, WebhookRoutes
+from worker_agent.tasks.load.unserved import Unserved
 
 LINGER_S = 3.0
 """How long a stopping gateway keeps listening. The rendered proxy configurations need up to two 1 s probes to react."""

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import psutil
 
+from worker_agent.base.process import tree
 from worker_agent.cluster.load.loops import LoopUse, read_loop_times
-from worker_agent.common.process import tree
 from worker_agent.common.protocol.commands import Pong
 
 

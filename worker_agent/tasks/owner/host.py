@@ -30,7 +30,6 @@ from coordinator.fleet.quotas.policy_cache import PolicyCache
 from coordinator.fleet.tasks.catalog_cache import CatalogCache
 from worker_agent.cluster.session.cluster_clock import ClusterClock
 from worker_agent.cluster.state.core import StateCore
-from worker_agent.cluster.state.embedded import locate_primary
 from worker_agent.cluster.state.interface import HostedShard, ShardHost
 from worker_agent.cluster.state.routing import Reroute
 from worker_agent.cluster.state.writes import PendingWrite
@@ -48,6 +47,7 @@ from worker_agent.tasks.owner.scheduler import Scheduler
 from worker_agent.tasks.owner.spreading import Pacer
 from worker_agent.tasks.owner.store.tenant import Tenant
 from worker_agent.tasks.owner.store.timers import TimerKey
+from worker_agent.tasks.state.embedded import locate_primary
 
 TAKEOVER_WAIT_S = 2.0
 """How long a request waits for this worker to start serving a shard that it is the primary of."""

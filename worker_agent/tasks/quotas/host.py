@@ -29,11 +29,11 @@ from coordinator.common.runtime.background import start_eagerly
 from coordinator.common.runtime.grpc.errors import log_internal_error
 from coordinator.fleet.quotas.model import BATCH_OPERATIONS, LEDGER_KEY
 from coordinator.fleet.quotas.policy_cache import PolicyCache
-from worker_agent.cluster.state.embedded import EmbeddedStore, locate_primary
 from worker_agent.cluster.state.interface import ShardHost
 from worker_agent.tasks.quotas import history
 from worker_agent.tasks.quotas.budgets import SharedBudgets
 from worker_agent.tasks.quotas.ledger import ACCOUNTS, STATE, Ledger, LedgerRequest, account_key, read_account
+from worker_agent.tasks.state.embedded import EmbeddedStore, locate_primary
 
 CALLS_MAX = 2_000
 PAGE_ROWS = 200

@@ -10,7 +10,7 @@ from contextlib import suppress
 import psutil
 
 from coordinator.common.model import key_hash
-from worker_agent.common.process.child import RunProcess
+from worker_agent.base.process.child import RunProcess
 
 
 def limit_process(child: RunProcess, instance_id: str, cpu_cores: float | None, memory_gb: float | None) -> None:

@@ -11,7 +11,7 @@ from coordinator.api.v1.dispatch_pb2 import DispatcherFrame, InstanceFrame, Inst
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
 from coordinator.common.model.errors import InvalidRequest, OutcomeUnknown
 from coordinator.fleet.tasks.catalog_cache import CatalogCache
-from worker_agent.common.link.calls import Call
+from worker_agent.base.link.calls import Call
 from worker_agent.tasks.dispatcher.instances import AttachedInstance
 from worker_agent.tasks.owner.host import Owners
 from worker_agent.tasks.owner.jobs import connect

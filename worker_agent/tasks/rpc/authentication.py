@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from coordinator.apps.tokens.verifier import TokenVerifier
 from coordinator.client import AsyncClusterClient
 from coordinator.common.config.sections.sign_in import SignInSettings
 from coordinator.common.model import Clock
-from coordinator.features.auth.tokens.verifier import TokenVerifier
 
 if TYPE_CHECKING:
     from worker_agent.tasks.rpc.issuer import Issuer

@@ -23,6 +23,7 @@ from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.keys_pb2 import Grant
 from coordinator.api.v1.task_pb2 import TaskCredential, TaskInfo, TaskSubmission
 from coordinator.apps.threads.model import PHONE_THREAD
+from coordinator.apps.tokens.verifier import TokenVerifier
 from coordinator.common.config.sections.tasks import TaskSettings
 from coordinator.common.model.errors import CoordinatorError, Forbidden, InvalidRequest, Unauthenticated, UserSuspended
 from coordinator.common.model.keys import SYSTEM_PREFIX, SYSTEM_USER, key_hash, reserved_user
@@ -31,7 +32,6 @@ from coordinator.common.model.scope import Scope
 from coordinator.common.tls import audit
 from coordinator.common.tls.certificates import Identity, Role
 from coordinator.features.auth.keys.grants import SIGNATURE_BYTES, Grants
-from coordinator.features.auth.tokens.verifier import TokenVerifier
 from coordinator.fleet.tasks import model
 from coordinator.fleet.tasks.catalog_cache import CatalogCache
 from coordinator.fleet.tasks.ownership import require_cross_user, require_webhooks

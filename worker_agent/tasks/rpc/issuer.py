@@ -19,13 +19,13 @@ import aiohttp
 import jwt
 from cachetools import LRUCache
 
+from coordinator.apps.tokens.verifier import VERIFIED_MAX
 from coordinator.common.config.sections.sign_in import SECURE_URL, SignInSettings
 from coordinator.common.model import Clock
 from coordinator.common.model.errors import InvalidRequest, Unauthenticated, Unreachable
 from coordinator.common.model.scope import Scope
 from coordinator.common.runtime.background import BackgroundTasks
 from coordinator.features.auth.tokens.model import Token, hash_secret
-from coordinator.features.auth.tokens.verifier import VERIFIED_MAX
 
 NAME = "(sign-in)"
 """The token name under which callers with a sign-in JWT appear in the audit log. No stored token can have it."""

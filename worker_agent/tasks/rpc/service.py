@@ -39,8 +39,8 @@ from coordinator.fleet.tasks.redaction import for_reader
 from coordinator.fleet.tasks.router import TaskRouter
 from coordinator.fleet.tasks.waits import check_signal, set_sender
 from worker_agent.cluster.state.writes import check_user
-from worker_agent.cluster.telemetry.unserved import Unserved
 from worker_agent.common.oauth_http import revoke
+from worker_agent.tasks.load.unserved import Unserved
 from worker_agent.tasks.owner import listing, resident_admin, scheduler, views
 from worker_agent.tasks.owner.host import Owners, ranges_of
 from worker_agent.tasks.owner.machine import Owner

@@ -18,9 +18,9 @@ from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.grpc.errors import log_internal_error
 from coordinator.common.runtime.threads import in_thread
 from coordinator.fleet.tasks.router import TaskRouter
-from worker_agent.cluster.state.embedded import locate_primary
 from worker_agent.cluster.state.interface import ShardHost
 from worker_agent.tasks.sources.broker import TIMEOUT_S, Broker
+from worker_agent.tasks.state.embedded import locate_primary
 
 RETRY_S = 0.05
 RETRY_S_MAX = 1.0

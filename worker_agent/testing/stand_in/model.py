@@ -9,9 +9,9 @@ from collections import deque
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Self
 
+from coordinator.apps.dev.stand_in import stand_in_environment
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.model.extras import requires_extra
-from coordinator.local.stand_in import stand_in_environment
 from worker_agent.testing.stand_in.answer import unscripted
 from worker_agent.testing.stand_in.request import ModelRequest
 from worker_agent.testing.stand_in.script import HttpError, ModelReply, ScriptEntry, resolve

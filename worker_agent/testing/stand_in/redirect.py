@@ -9,8 +9,8 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 from urllib.parse import urlsplit
 
-from coordinator.common.model.providers import PROVIDERS
-from coordinator.local.stand_in import replace_providers
+from coordinator.apps.common.providers import PROVIDERS
+from coordinator.apps.dev.stand_in import replace_providers
 from worker_agent.testing.stand_in.model import StandInModel
 
 _HTTP_LIBRARIES = ("httpx", "httpx2")

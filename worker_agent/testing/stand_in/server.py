@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from aiohttp import web
 
-from coordinator.common.model.providers import AZURE, OLLAMA, OPENROUTER, VERTEX
+from coordinator.apps.common.providers import AZURE, OLLAMA, OPENROUTER, VERTEX
 from worker_agent.testing.stand_in.answer import Answer, generate
 from worker_agent.testing.stand_in.apis import chat, hosts
 from worker_agent.testing.stand_in.apis.base import Api, Event, Received

@@ -14,7 +14,7 @@ from coordinator.common.model.scope import Scope
 TOKEN_ROLES = ("service", "reader", "operator")
 """The certificate roles that a token can have."""
 SIGN_IN_ROLE = "sign-in"
-"""The role of a sign-in code; see sign_in.py."""
+"""The role of a sign-in code; see apps/tokens/sign_in.py."""
 DEFAULT_TTL_S = 30 * DAY_S
 SECRET_PREFIX = "fleet_"
 """Lets secret scanners recognize a token."""

@@ -14,6 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from coordinator.api.v1 import types_pb2
+from coordinator.apps.common.providers import OPENAI
 from coordinator.apps.deployments.selection import _read_ignore_files
 from coordinator.apps.secrets.client import SecretsClient
 from coordinator.cli.backup.encryption import read_identities
@@ -24,14 +25,13 @@ from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.console.session import Session
 from coordinator.common.discovery.consul_access import read_token
 from coordinator.common.model.errors import ConfigError, CoordinatorError
-from coordinator.common.model.providers import OPENAI
 from coordinator.features.cron.cli.job_file import load_jobs
 from coordinator.fleet.monitoring.alerts.cli.rule_file import load_rules
 from coordinator.fleet.tasks.cli.conversation import read_line
 from coordinator.fleet.tasks.cli.options import _read_arguments
 from tools.dev.environment import ROOT
+from worker_agent.base.process.confinement.policy import DaemonFiles
 from worker_agent.cluster.cron.command import build_arguments
-from worker_agent.common.process.confinement.policy import DaemonFiles
 from worker_agent.runtime.llm.accounts import Accounts
 
 MASTER = 'masters.m1 = {grpc_address = "a:1", peer_address = "a:2", http_address = "a:3"}\n'

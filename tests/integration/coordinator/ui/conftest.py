@@ -9,9 +9,9 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import Browser, Page, async_playwright, expect
 
+from coordinator.apps.dev.dashboard import running_dashboard
+from coordinator.apps.tokens.sign_in import sign_in_link
 from coordinator.client import ClusterClient
-from coordinator.features.auth.tokens.sign_in import sign_in_link
-from coordinator.local.dashboard import running_dashboard
 from coordinator.local.local_cluster import LocalCluster
 from tests.integration.coordinator.ui.locators import card
 

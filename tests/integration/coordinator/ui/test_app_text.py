@@ -12,6 +12,7 @@ import requests
 from grpc import aio
 
 from coordinator.api.records import AlertRule
+from coordinator.apps.dev.dashboard import running_dashboard
 from coordinator.client import ClusterClient
 from coordinator.common.config.sections.bottlenecks import BottleneckSettings
 from coordinator.common.config.settings import ClusterConfig
@@ -20,7 +21,6 @@ from coordinator.common.rpc.channels import channel_options
 from coordinator.common.tls.authorization import allowed_roles
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import open_channel
-from coordinator.local.dashboard import running_dashboard
 from coordinator.local.local_cluster import LocalCluster
 from coordinator.ui.server import PAGES
 from tests.support.access import address_of, certify

@@ -8,7 +8,7 @@ import requests
 from playwright.async_api import expect
 
 from coordinator.api.records import CronJobSpec
-from coordinator.features.auth.tokens.sign_in import sign_in_link
+from coordinator.apps.tokens.sign_in import sign_in_link
 from tests.integration.coordinator.ui.locators import card, click
 from tests.support.accessibility import serious_faults
 from tests.support.app_cluster import app_cluster

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.apps.dev.dashboard import running_dashboard
 from coordinator.apps.threads.calls import File
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.local.dashboard import running_dashboard
 from coordinator.local.local_cluster import LocalCluster
 from coordinator.ui.server import ACTIONS, PAGES
 from tests.support.app_cluster import app_cluster

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.apps.dev.quickstart import wait_serving
 from coordinator.cli.main import run
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.local.daemons import Daemon
-from coordinator.local.quickstart import wait_serving
 from tests.integration.tools.deploy.load import running_load
 from tests.support.cluster import Cluster
 from tests.support.releases import prepare_upgrade

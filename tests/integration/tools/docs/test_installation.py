@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.apps.dev.quickstart import save_directory
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.rpc.locator import quickstart_config
 from coordinator.local.local_cluster import make_config
-from coordinator.local.quickstart import save_directory
 from tests.support.samples import block, blocks, file_sample
 from tests.support.servers.programs import require_program
 from tests.support.servers.scripted_model import scripted_model

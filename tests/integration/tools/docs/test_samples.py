@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.apps.dev.quickstart import save_directory
 from coordinator.client import connect
 from coordinator.common.rpc.locator import quickstart_config
 from coordinator.local.local_cluster import make_config
 from coordinator.local.ports import free_ports
-from coordinator.local.quickstart import save_directory
 from tests.integration.tools.docs.reader import Reader
 from tests.support.samples import PAGES, RUNNABLE, Sample, page_name, read_samples
 from tests.support.servers.programs import GRPCURL, require_program

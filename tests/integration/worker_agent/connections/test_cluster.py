@@ -14,8 +14,8 @@ from urllib.parse import urlsplit
 import pytest
 import requests
 
+from coordinator.apps.dev.dashboard import running_dashboard
 from coordinator.client import ErasureIncomplete, TaskFailed
-from coordinator.local.dashboard import running_dashboard
 from coordinator.local.ports import free_ports
 from tests.support.dashboard import Visitor
 from tests.support.files import read_files

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.apps.dev.quickstart import save_directory
 from coordinator.apps.threads.controls import ANSWER_NEEDS_BUTTON
 from coordinator.client import connect
 from coordinator.common.rpc.locator import quickstart_config
 from coordinator.local.local_cluster import make_config
 from coordinator.local.ports import free_ports
-from coordinator.local.quickstart import save_directory
 from tests.support.providers import openai_environment
 from tests.support.samples import block
 from tests.support.servers.mail import MailServers, running_mail_servers

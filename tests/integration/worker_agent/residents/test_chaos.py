@@ -14,13 +14,13 @@ from pathlib import Path
 import psutil
 import pytest
 
+from coordinator.apps.dev.quickstart import save_directory
 from coordinator.client import ClusterClient, connect
 from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.local.daemons import program
 from coordinator.local.local_cluster import LocalCluster, make_config
-from coordinator.local.quickstart import save_directory
-from tests.integration.coordinator.local.test_quickstart import Running
+from tests.integration.coordinator.apps.dev.test_quickstart import Running
 from tests.integration.worker_agent.residents.observers import APP, Beacon, tell
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps import residents

@@ -11,6 +11,7 @@ import pytest
 
 from coordinator.api.conversion import to_proto
 from coordinator.api.records import ResidentInfo
+from coordinator.apps.dev.dashboard import running_dashboard
 from coordinator.client import ClusterClient
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.sdk import LlmSettings, PriceSettings
@@ -19,7 +20,6 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import TaskFailed
 from coordinator.common.model.scope import Scope
 from coordinator.common.tls.certificates import Role
-from coordinator.local.dashboard import running_dashboard
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import certify, clusterctl
 from tests.support.app_cluster import app_cluster, wait_for_instances

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from worker_agent.common.process.restrictions import kernel
+from worker_agent.base.process.restrictions import kernel
 
 SETUP = """
 import ctypes, io, os, pathlib, shutil, socket, sqlite3, struct, subprocess, sys, tempfile, threading

@@ -16,7 +16,7 @@ from coordinator.local.local_cluster import LocalCluster
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until
-from worker_agent.common.process.cgroup_limits import read_limits
+from worker_agent.base.process.cgroup_limits import read_limits
 
 APP = "tests.support.apps.crowd:app"
 SMALL_MACHINE = """

@@ -22,9 +22,9 @@ from coordinator.common.runtime.processes import is_alive
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from tests.support.handlers import fork_servers_of, handlers_of
 from tests.support.waiting import eventually
-from worker_agent.common.process.child import has_pidfds
-from worker_agent.common.process.confinement.plan import Confinement, plan_confinement
-from worker_agent.common.process.finder import find_runs
+from worker_agent.base.process.child import has_pidfds
+from worker_agent.base.process.confinement.plan import Confinement, plan_confinement
+from worker_agent.base.process.finder import find_runs
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.processes.process import HandlerProcess

@@ -17,6 +17,7 @@ from click.testing import CliRunner
 
 from coordinator.api.conversion import to_proto
 from coordinator.api.v1 import blob_pb2, blob_pb2_grpc, task_pb2
+from coordinator.apps.dev.quickstart import with_cross_user_instances
 from coordinator.cli.main import cli
 from coordinator.client import (
     ClusterClient,
@@ -32,7 +33,6 @@ from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import daemon_credentials, open_channel
 from coordinator.local.local_cluster import LocalCluster
-from coordinator.local.quickstart import with_cross_user_instances
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.support.apps.large import digest, noise
 from tests.support.cluster import unique_name

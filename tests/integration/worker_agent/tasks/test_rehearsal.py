@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from coordinator.cli.deploy.command import EXIT_WOULD_REFUSE
+from coordinator.apps.deployments.cli.command import EXIT_WOULD_REFUSE
 from coordinator.client import TaskHandle
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import clusterctl

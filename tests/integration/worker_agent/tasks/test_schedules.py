@@ -14,6 +14,7 @@ import aiohttp
 import pytest
 from click.testing import CliRunner
 
+from coordinator.apps.dev.quickstart import with_cross_user_instances
 from coordinator.cli import main
 from coordinator.client import (
     ClusterClient,
@@ -29,7 +30,6 @@ from coordinator.client import (
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.keys import SCHEDULES_MAX
 from coordinator.local.local_cluster import LocalCluster
-from coordinator.local.quickstart import with_cross_user_instances
 from tests.support.app_cluster import app_cluster
 from tests.support.gateway import gateway_address
 from tests.support.waiting import WAIT_S, wait_until

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import requests
 
-from coordinator.cli.deploy.command import EXIT_WOULD_REFUSE
+from coordinator.apps.deployments.cli.command import EXIT_WOULD_REFUSE
 from coordinator.common.config.sections.blobs import BlobSettings
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster

@@ -32,7 +32,10 @@ HOSTILE = "é\x1b[2J\n\r\x7f\x9b\u202e\u2028[red]"
 ESCAPED = r"é\x1b[2J\n\r\x7f\x9b\u202e\u2028[red]"
 ROOT = Path(coordinator.__file__).parent
 _PRINTS = re.compile(r"click\.(s?echo\w*|confirm|progressbar|get_\w+_stream)|sys\.std(out|err)\.(write\w*|buffer)")
-_MAY_USE_RICH = {"common/console/progress.py", "common/console/table.py", "cli/dev.py"}
+_MAY_USE_RICH = {"common/console/progress.py", "common/console/table.py", "apps/dev/command.py"}
+_COMMANDS = re.compile(
+    r"\b(cli|console)/|^(ui|apps/dev)/command|^local/errors|^apps/serve/(command|readiness|release|roster|setup|workers)"
+)
 
 
 def test_every_kind_of_output_is_escaped(capsys: pytest.CaptureFixture[str]) -> None:
@@ -108,7 +111,7 @@ def test_commands_print_only_through_the_console() -> None:
     problems = []
     for path in ROOT.rglob("*.py"):
         name = path.relative_to(ROOT).as_posix()
-        if re.search(r"\b(cli|console)/|^ui/command|^local/errors", name) and name != "common/console/output.py":
+        if _COMMANDS.search(name) and name != "common/console/output.py":
             for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
                 problems += [f"{name}:{getattr(node, 'lineno', 0)}: {problem}" for problem in _problems(node, name)]
     assert not problems

@@ -10,7 +10,7 @@ from immutables import Map
 
 from coordinator.api import records
 from coordinator.api.v1 import cluster_pb2, session_pb2
-from coordinator.cli.serve.readiness import describe_survival
+from coordinator.apps.serve.readiness import describe_survival
 from coordinator.cli.status import survival_text
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import ClusterSettings, Node, NodeState, Shard, WallMs

@@ -20,11 +20,11 @@ from tests.support.apps.large import app, digest, noise
 from tests.support.fakes.state import FakeHost, FakeShard, LocalState, Rows
 from worker_agent import App, Context
 from worker_agent.cluster.blobs.collector import BlobCollector
-from worker_agent.cluster.blobs.service import BlobService
 from worker_agent.cluster.blobs.store import BlobRows
 from worker_agent.cluster.state.limits import journal_bytes, state_size
 from worker_agent.cluster.storage.interface import UserSize
 from worker_agent.sdk.handler import Handler
+from worker_agent.tasks.blobs.service import BlobService
 from worker_agent.testing import AppTester
 
 DATA = noise(2 * PART_BYTES + 1)

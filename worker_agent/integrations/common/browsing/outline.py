@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from coordinator.common.model.normalization import join_url, split_url
+from coordinator.apps.common.normalization import join_url, split_url
 
 PART_CHARS_MAX = 12_000
 URL_CHARS_MAX = 300

@@ -8,7 +8,7 @@ from email.message import Message
 from functools import partial
 from typing import TYPE_CHECKING
 
-from coordinator.common.model.normalization import join_url
+from coordinator.apps.common.normalization import join_url
 from worker_agent.integrations.common.browsing.permissions import profile_store
 from worker_agent.runtime.browser.loading import has_body
 from worker_agent.runtime.browser.sites import site_of

@@ -31,8 +31,8 @@ from pydantic_ai.messages import (
 )
 from pydantic_core import to_jsonable_python
 
+from coordinator.apps.common.providers import OPENAI
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.providers import OPENAI
 from worker_agent.common.conversation.files import PDF_TYPE, InlineFile, split_result
 from worker_agent.common.conversation.history import EMPTY
 from worker_agent.common.conversation.tool_results import OUTCOME_UNKNOWN

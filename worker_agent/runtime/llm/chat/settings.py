@@ -12,9 +12,9 @@ from pydantic_ai.profiles import ModelProfile
 from pydantic_ai.settings import ModelSettings
 from pydantic_ai.tools import ToolDefinition
 
+from coordinator.apps.common.providers import OPENROUTER
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.providers import OPENROUTER
 from worker_agent.runtime.llm.accounts import Api, ModelName
 from worker_agent.runtime.llm.chat.conversation import Conversation
 from worker_agent.runtime.llm.chat.request import NO_THINKING, PROVIDERS_EFFORT, ChatRequest

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from cachetools import LRUCache
 
+from coordinator.apps.common.providers import Provider
 from coordinator.common.model.extras import requires_extra
-from coordinator.common.model.providers import Provider
 from worker_agent.runtime.llm.accounts import Account, Api, ModelName
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from pydantic_ai.models.google import GoogleModel
 from pydantic_ai.providers.google import GoogleProvider
 from pydantic_ai.providers.google_cloud import GoogleCloudProvider
 
+from coordinator.apps.common.providers import GOOGLE, SERVICE_ACCOUNT_VARIABLE
 from coordinator.common.model.errors import ConfigError
-from coordinator.common.model.providers import GOOGLE, SERVICE_ACCOUNT_VARIABLE
 from worker_agent.runtime.llm.accounts import NO_KEY, Account, ModelName
 
 _SCOPES = ["https://www.googleapis.com/auth/cloud-platform"]

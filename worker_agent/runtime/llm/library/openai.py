@@ -17,8 +17,8 @@ from pydantic_ai.providers.ollama import OllamaProvider
 from pydantic_ai.providers.openai import OpenAIProvider
 from pydantic_ai.providers.openai_compatible import OpenAICompatibleProvider
 
+from coordinator.apps.common.providers import AZURE, OLLAMA, OPENROUTER
 from coordinator.common.model.errors import InvalidRequest
-from coordinator.common.model.providers import AZURE, OLLAMA, OPENROUTER
 from worker_agent.runtime.llm.accounts import Account, Api, ModelName
 from worker_agent.runtime.llm.library.shortcuts import skip_type_walk
 from worker_agent.runtime.llm.reading import CallNumbers

@@ -22,7 +22,7 @@ from pydantic_ai.settings import ModelSettings
 from coordinator.common.model.errors import TaskCancelled
 from coordinator.common.model.usage import Usage
 from coordinator.common.runtime.shielding import shield
-from worker_agent.common.metrics import record
+from worker_agent.base.metrics import record
 from worker_agent.common.model_errors import ModelOutage, cut_off_error, early_end_error
 from worker_agent.runtime.llm.defaults import PLAIN_TOKENS
 from worker_agent.runtime.llm.endpoint import ModelEndpoint

@@ -28,7 +28,7 @@ from contextlib import nullcontext, suppress
 from typing import Any
 
 from coordinator.common.model.errors import TaskCancelled
-from worker_agent.common.metrics import record
+from worker_agent.base.metrics import record
 from worker_agent.errors import Suspended, Throttled
 from worker_agent.runtime.llm.endpoint import ModelEndpoint
 from worker_agent.runtime.llm.health import watch_request

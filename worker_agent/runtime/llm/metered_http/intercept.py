@@ -12,7 +12,7 @@ from functools import cache, partial, wraps
 from typing import Any
 
 from coordinator.common.model.errors import ConfigError
-from worker_agent.common.metrics import note, record
+from worker_agent.base.metrics import note, record
 from worker_agent.runtime.imports import patch_on_import, unpatched
 from worker_agent.runtime.llm.defaults import reply_tokens
 from worker_agent.runtime.llm.endpoint import ModelEndpoint

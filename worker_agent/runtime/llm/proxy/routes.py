@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from coordinator.apps.common.providers import ANTHROPIC, OPENAI, Provider
 from coordinator.common.model.errors import ConfigError
-from coordinator.common.model.providers import ANTHROPIC, OPENAI, Provider
 from worker_agent.runtime.llm.accounts import Accounts, ModelName
 from worker_agent.runtime.llm.proxy import anthropic_rules, openai_rules
 from worker_agent.runtime.llm.proxy.checks import Json

@@ -14,8 +14,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Self
 from weakref import WeakValueDictionary
 
+from coordinator.apps.common.providers import ANTHROPIC
 from coordinator.common.model.errors import CoordinatorError
-from coordinator.common.model.providers import ANTHROPIC
 from coordinator.common.runtime.shielding import shield
 from coordinator.common.runtime.threads import in_thread
 from coordinator.fleet.tasks.json_budget import JsonBudget, OverBudget

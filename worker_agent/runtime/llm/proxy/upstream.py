@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from coordinator.common.model.providers import ANTHROPIC, AZURE, OPENAI
+from coordinator.apps.common.providers import ANTHROPIC, AZURE, OPENAI
 from worker_agent.common.model_errors import ModelOutage, ModelRefusal, refusal_json
 from worker_agent.runtime.llm.accounts import Account, Api
 from worker_agent.runtime.llm.defaults import is_openai_reasoning_model, reply_tokens

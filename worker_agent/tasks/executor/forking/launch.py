@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from coordinator.common.runtime.threads import in_thread
-from worker_agent.common.process.child import RunProcess, Sink
-from worker_agent.common.process.confinement.plan import Confinement
+from worker_agent.base.process.child import RunProcess, Sink
+from worker_agent.base.process.confinement.plan import Confinement
 from worker_agent.common.protocol.settings import SdkSettings
 
 

@@ -22,13 +22,13 @@ import psutil
 
 from coordinator.common.runtime.files import TEMPORARY_VARIABLES, remove_tree
 from coordinator.common.runtime.threads import in_thread
-from worker_agent.common.process import tree
-from worker_agent.common.process.child import RunProcess, describe_exit
-from worker_agent.common.process.confinement.inherited import InheritedConfinement
-from worker_agent.common.process.priority import set_session_nice
-from worker_agent.common.process.temporary import create_directory
-from worker_agent.common.process.watchdog import Watchdog
+from worker_agent.base.process import tree
+from worker_agent.base.process.child import RunProcess, describe_exit
+from worker_agent.base.process.priority import set_session_nice
+from worker_agent.base.process.temporary import create_directory
+from worker_agent.base.process.watchdog import Watchdog
 from worker_agent.common.protocol.forking import PACKET_BYTES_MAX, SERVER_MODULE, Answer, Fork, Prepare, Reap
+from worker_agent.tasks.executor.forking.inherited import InheritedConfinement
 from worker_agent.tasks.executor.forking.launch import Handler, Launch, new_run_id
 
 FORK_TIMEOUT_S = 20.0

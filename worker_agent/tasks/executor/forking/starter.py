@@ -18,10 +18,10 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
-from worker_agent.common.process.child import RunProcess, has_pidfds
-from worker_agent.common.process.confinement.plan import Confinement
-from worker_agent.common.process.priority import HANDLER_NICE
-from worker_agent.common.process.watchdog import Watchdog
+from worker_agent.base.process.child import RunProcess, has_pidfds
+from worker_agent.base.process.confinement.plan import Confinement
+from worker_agent.base.process.priority import HANDLER_NICE
+from worker_agent.base.process.watchdog import Watchdog
 from worker_agent.common.protocol.forking import HANDLER_MODULE, Fork
 from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.executor.forking.launch import Handler, Launch

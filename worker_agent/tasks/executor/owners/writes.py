@@ -16,9 +16,9 @@ from coordinator.api.v1.resident_pb2 import ResidentSize
 from coordinator.api.v1.state_pb2 import Item, LogPage, Mutation
 from coordinator.apps.threads.model import attachment_key
 from coordinator.features.blobs.reference import parse_reference
-from worker_agent.cluster.state.read_sets import hash_key_list
 from worker_agent.common.protocol.requests import Append, Changes, JournalEntry, Submission, Transact
 from worker_agent.tasks.executor.owners.user_state import Reads, add_logs
+from worker_agent.tasks.state.read_sets import hash_key_list
 
 
 def write_of_entries(entries: Iterable[JournalEntry], attempt: int, *, thread: str = "") -> AttemptWrite:

@@ -22,7 +22,7 @@ from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.files import named_working_directory
 from coordinator.common.runtime.sources import RELEASE_VARIABLE
 from coordinator.common.runtime.threads import in_thread
-from worker_agent.common.process.environment import without_secrets
+from worker_agent.base.process.environment import without_secrets
 from worker_agent.common.protocol.settings import SdkSettings
 from worker_agent.tasks.executor.environment import AppEnvironment
 from worker_agent.tasks.releases.store import ReleaseStore

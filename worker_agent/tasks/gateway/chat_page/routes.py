@@ -6,11 +6,11 @@ from pathlib import Path
 
 from aiohttp import web
 
+from coordinator.apps.common.web.assets import Assets
 from coordinator.apps.threads import model
 from coordinator.apps.threads.controls import STOP_PATTERN
 from coordinator.apps.threads.links import offered_tasks
 from coordinator.common.model.errors import Forbidden
-from coordinator.common.web.assets import Assets
 from worker_agent.tasks.gateway.responses import json_response
 from worker_agent.tasks.gateway.routes import TaskRoutes
 

@@ -4,7 +4,7 @@ import signal
 import sys
 
 from coordinator.common.runtime.heap import without_garbage_collection
-from worker_agent.common.process.restrictions import kernel
+from worker_agent.base.process.restrictions import kernel
 
 
 def main() -> None:

@@ -22,10 +22,9 @@ from coordinator.common.runtime.heap import collect_when_due, shorten_collection
 from coordinator.common.runtime.threads import in_thread
 from coordinator.common.tls import credentials as tls
 from coordinator.common.tls.certificates import CertificateFiles
+from worker_agent.base.link.client import Links
+from worker_agent.base.link.relay import Relays
 from worker_agent.cluster.context import find_shard_workers
-from worker_agent.cluster.telemetry.unserved import Unserved
-from worker_agent.common.link.client import Links
-from worker_agent.common.link.relay import Relays
 from worker_agent.common.protocol.channel import RuntimeChannel
 from worker_agent.common.protocol.requests import Request, Response
 from worker_agent.tasks.gateway.process.forwarding import forward_records
@@ -39,6 +38,7 @@ from worker_agent.tasks.gateway.process.protocol import (
     WorkerView,
 )
 from worker_agent.tasks.gateway.server import Gateway
+from worker_agent.tasks.load.unserved import Unserved
 from worker_agent.tasks.rpc.authentication import Authentication
 
 VIEW_AGE_S_MAX = 5.0

@@ -18,19 +18,18 @@ from typing import Any, assert_never, cast
 import psutil
 
 from coordinator.api.v1.session_pb2 import GatewayStatus
+from coordinator.apps.tokens.verifier import TokenVerifier
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.common.runtime.background import run_in_background
 from coordinator.common.runtime.backoff import backoff_s
 from coordinator.common.runtime.processes import start_process
 from coordinator.common.runtime.sockets import accept_forever
 from coordinator.common.runtime.ticks import until_tick_s
-from coordinator.features.auth.tokens.verifier import TokenVerifier
+from worker_agent.base.process import tree
+from worker_agent.base.process.child import describe_exit
+from worker_agent.base.process.environment import without_secrets
+from worker_agent.base.process.priority import GATEWAY_NICE, lower_session_priority
 from worker_agent.cluster.load.loops import LoopUse, read_loop_times
-from worker_agent.cluster.telemetry.unserved import Unserved
-from worker_agent.common.process import tree
-from worker_agent.common.process.child import describe_exit
-from worker_agent.common.process.environment import without_secrets
-from worker_agent.common.process.priority import GATEWAY_NICE, lower_session_priority
 from worker_agent.common.protocol.channel import ChannelClosed, RuntimeChannel
 from worker_agent.common.protocol.commands import AdmitCall, AnswerWebhook, RouteWebhook, VerifyWebhook
 from worker_agent.common.protocol.requests import Request, Response
@@ -46,6 +45,7 @@ from worker_agent.tasks.gateway.process.protocol import (
     WorkerView,
 )
 from worker_agent.tasks.gateway.webhooks import WebhookHost
+from worker_agent.tasks.load.unserved import Unserved
 
 UPDATE_INTERVAL_S = 1.0
 SILENT_S_MAX = 20

@@ -16,7 +16,6 @@ from coordinator.apps.schedules.model import ARGUMENTS_BYTES_MAX, check_name
 from coordinator.common.model.errors import Forbidden, InvalidRequest, PayloadTooLarge, Refused
 from coordinator.common.model.keys import SCHEDULE_PREFIX, check_user_id
 from coordinator.fleet.tasks import model
-from worker_agent.cluster.state import read_sets
 from worker_agent.cluster.state.writes import Accept, Refuse
 from worker_agent.tasks.owner import validation
 from worker_agent.tasks.owner.attempts.children import Children
@@ -27,6 +26,7 @@ from worker_agent.tasks.owner.schedules import Schedules
 from worker_agent.tasks.owner.store.live import OwnerAttempt
 from worker_agent.tasks.owner.store.tenants import Tenants
 from worker_agent.tasks.owner.threads import effects
+from worker_agent.tasks.state import read_sets
 
 DELAYED_CHILDREN_MAX = 10_000
 """The limit on the children in one commit."""

@@ -15,9 +15,9 @@ from contextlib import suppress
 import psutil
 
 from coordinator.common.model.errors import Overloaded
+from worker_agent.base.process import tree
+from worker_agent.base.process.environment import without_secrets
 from worker_agent.common.argument_cost import TOO_COSTLY, cpu_s_max
-from worker_agent.common.process import tree
-from worker_agent.common.process.environment import without_secrets
 from worker_agent.tasks.rpc.arguments import schema
 
 POLL_S = 0.05

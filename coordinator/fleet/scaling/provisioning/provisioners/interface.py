@@ -22,7 +22,7 @@ KINDS = {
     "kubernetes": f"{__package__}.kubernetes:KubernetesProvisioner",
     "docker": f"{__package__}.docker:DockerProvisioner",
     "command": f"{__package__}.command:CommandProvisioner",
-    "windows-service": "coordinator.windows.provisioner:ServiceProvisioner",
+    "windows-service": f"{__package__}.windows:ServiceProvisioner",
 }
 
 

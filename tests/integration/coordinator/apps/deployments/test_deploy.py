@@ -22,8 +22,8 @@ import pytest
 
 from coordinator.api import records
 from coordinator.api.v1.blob_pb2 import ListBlobsRequest
-from coordinator.cli.deploy.calls import DeployCalls
-from coordinator.cli.deploy.command import EXIT_WOULD_REFUSE
+from coordinator.apps.deployments.cli.calls import DeployCalls
+from coordinator.apps.deployments.cli.command import EXIT_WOULD_REFUSE
 from coordinator.client import ClusterClient, TaskHandle
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.session import Session
@@ -742,7 +742,7 @@ def test_the_reload_of_the_systemd_unit_keeps_the_release_and_hides_its_key_from
     """The script runs with this cluster's paths. It applies worker.env, with a stale checkout or with none."""
     if os.geteuid() or subprocess.call(["runuser", "-u", "nobody", "--", sys.executable, "-Ic", "import worker_agent"]):
         pytest.skip("needs root, and an installation that other accounts can read")
-    script = (ROOT / "coordinator/local/reload.sh").read_text()
+    script = (ROOT / "coordinator/apps/serve/reload.sh").read_text()
     script = script.replace("/opt/fleet-coordinator/current/bin/clusterctl", str(program("clusterctl")))
     script = script.replace("/var/lib/fleet-master/certificates", str(site.cluster.certificates))
     script = script.replace("fleet-worker", "nobody")

@@ -16,8 +16,8 @@ import pytest
 from coordinator.common.runtime.entry_point import new_event_loop
 from coordinator.common.runtime.processes import give_to_loop, run_process
 from tests.support.waiting import WAIT_S, eventually
-from worker_agent.common.process import child
-from worker_agent.common.process.watchdog import Watchdog
+from worker_agent.base.process import child
+from worker_agent.base.process.watchdog import Watchdog
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has no fork")
 

@@ -32,8 +32,8 @@ from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import address_of, certify, clusterctl, error_of, served_certificate
 from tests.support.cluster import Cluster
 from tests.support.waiting import WAIT_S, wait_until
+from worker_agent.base.link.client import Links
 from worker_agent.cluster.replication.transport import OPEN_METHOD
-from worker_agent.common.link.client import Links
 
 WRITE = state_pb2.WriteRequest(user="ann", mutations=[state_pb2.Mutation(key="k", put=b"v")])
 

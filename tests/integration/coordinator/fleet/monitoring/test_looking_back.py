@@ -18,9 +18,9 @@ import requests
 import yaml
 
 from coordinator.api.records import LatencyRow
+from coordinator.apps.dev.dashboard import running_dashboard
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.settings import ClusterConfig
-from coordinator.local.dashboard import running_dashboard
 from coordinator.local.local_cluster import LocalCluster
 from coordinator.local.ports import free_ports
 from tests.integration.coordinator.fleet.tasks.test_task_api import Cli
@@ -36,7 +36,7 @@ pytestmark = [pytest.mark.behaviour, pytest.mark.full]
 
 APP = """
 from worker_agent import App, Context
-from worker_agent.common.metrics import record
+from worker_agent.base.metrics import record
 
 app = App()
 

@@ -12,15 +12,15 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.records import ScalingDecision, ScalingStatus
+from coordinator.apps.dev.quickstart import save_directory
 from coordinator.common.config.environment import CONFIG_VARIABLE
 from coordinator.common.config.sections.provisioner import ProvisionerSettings
 from coordinator.common.config.sections.scaling import PoolScalingSettings, ScalingRule, ScalingSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.fleet.tasks.client import TaskHandle
 from coordinator.local.local_cluster import LocalCluster, make_config
-from coordinator.local.quickstart import save_directory
+from tests.integration.coordinator.apps.dev.test_quickstart import Running
 from tests.integration.coordinator.fleet.tasks.test_task_api import Cli
-from tests.integration.coordinator.local.test_quickstart import Running
 from tests.support.cluster import Cluster
 from tests.support.faults.freezing import freeze
 from tests.support.waiting import WAIT_S, wait_until

@@ -15,9 +15,9 @@ import pytest
 from coordinator.api.v1 import session_pb2
 from tests.integration.worker_agent.cluster.cron.test_launcher import SUCCEEDED, Desk, has_declined, order_of
 from tests.support.waiting import WAIT_S
+from worker_agent.base.process import finder
 from worker_agent.cluster.cron import program_check
 from worker_agent.cluster.cron.program_check import find, read_program
-from worker_agent.common.process import finder
 
 HOLD = """
 import fcntl, os, signal, sys

@@ -20,6 +20,10 @@ from coordinator.common.config.settings import WorkerSettings
 from coordinator.common.model import ManualClock
 from coordinator.common.model.errors import CorruptData
 from tests.support.waiting import WAIT_S
+from worker_agent.base.process import finder
+from worker_agent.base.process.child import RunProcess, has_pidfds
+from worker_agent.base.process.finder import SWEEP_S, find_runs
+from worker_agent.base.process.restrictions import kernel
 from worker_agent.cluster.cron import launch_log as launch_journal
 from worker_agent.cluster.cron.command import token_of
 from worker_agent.cluster.cron.launch_log import (
@@ -34,10 +38,6 @@ from worker_agent.cluster.cron.launch_log import (
 )
 from worker_agent.cluster.cron.launcher import REPORTED_OUTPUT_BYTES, Launcher
 from worker_agent.cluster.cron.run_python import is_well_formed
-from worker_agent.common.process import finder
-from worker_agent.common.process.child import RunProcess, has_pidfds
-from worker_agent.common.process.finder import SWEEP_S, find_runs
-from worker_agent.common.process.restrictions import kernel
 
 SUCCEEDED = types_pb2.LAUNCH_STATE_SUCCEEDED
 FAILED = types_pb2.LAUNCH_STATE_FAILED

@@ -22,11 +22,11 @@ from tests.integration.worker_agent.cluster.cron.test_launcher import (
     script,
 )
 from tests.support.waiting import WAIT_S, eventually
+from worker_agent.base.process import finder
 from worker_agent.cluster.cron.command import key_of, token_of
 from worker_agent.cluster.cron.launch_log import Begin, LaunchLog
 from worker_agent.cluster.cron.launcher import Launcher
 from worker_agent.cluster.cron.results import NEVER_RAN
-from worker_agent.common.process import finder
 
 CANCELLED = types_pb2.LAUNCH_STATE_CANCELLED
 ONE_SLOT = replace(SETTINGS, launches_max=1)

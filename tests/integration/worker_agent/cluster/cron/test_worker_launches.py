@@ -17,8 +17,8 @@ from coordinator.common.runtime.processes import is_alive
 from tests.integration.worker_agent.test_worker_agent import running, write_config
 from tests.support.fakes.leader import FakeMaster, FakeSession
 from tests.support.waiting import WAIT_S
+from worker_agent.base.process.finder import wait_for_exit
 from worker_agent.cluster.session import driver
-from worker_agent.common.process.finder import wait_for_exit
 
 TOKEN = session_pb2.LaunchToken(job_id="tick", scheduled_at_unix_ms=1_767_268_800_000, attempt=1)
 RUNS_ON = "import os, time; os.write(1, b'up %d\\n' % os.getpid()); time.sleep(600)"

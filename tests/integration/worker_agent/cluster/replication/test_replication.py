@@ -13,9 +13,9 @@ from coordinator.api.v1.replication_pb2 import ShardMessage
 from coordinator.api.v1.replication_pb2_grpc import add_ReplicationServiceServicer_to_server
 from tests.support.link import peer_port
 from tests.support.waiting import WAIT_S
+from worker_agent.base.link.client import Links
 from worker_agent.cluster.replication import transport
 from worker_agent.cluster.replication.transport import OPEN_METHOD, Replication
-from worker_agent.common.link.client import Links
 
 LARGE = ShardMessage(shard_id=1, append=replication_pb2.Append(records=[replication_pb2.Record(payload=bytes(2_000))]))
 

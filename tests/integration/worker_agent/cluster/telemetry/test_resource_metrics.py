@@ -14,12 +14,12 @@ from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.common.metrics.registry import METRICS, Subject
 from coordinator.common.model.clock import ManualClock
 from tests.support.fakes.dispatcher import IdleDispatcher
+from worker_agent.base import metrics
+from worker_agent.base.process.cgroup_limits import read_limits
 from worker_agent.cluster.telemetry.histograms import HistogramReporter
 from worker_agent.cluster.telemetry.recorded import THIS_NODE, RecordedMetrics
 from worker_agent.cluster.telemetry.reporter import MetricsReporter
 from worker_agent.cluster.telemetry.resources import ResourceSampler
-from worker_agent.common import metrics
-from worker_agent.common.process.cgroup_limits import read_limits
 
 LIMIT_BYTES = 1 << 30
 

@@ -20,7 +20,7 @@ from tests.support.faults.freezing import freeze
 from tests.support.raft.cluster import until
 from tests.support.servers.brokers import RedisServer
 from tests.support.servers.postgres import PostgresServer
-from worker_agent.common import metrics
+from worker_agent.base import metrics
 from worker_agent.common.cache.private import erase_entries, key_prefix
 from worker_agent.common.cache.stores import DiskStore
 from worker_agent.common.protocol.settings import CacheTuning, SdkSettings

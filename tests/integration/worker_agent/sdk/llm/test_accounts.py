@@ -14,10 +14,10 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 from pydantic_ai import Agent
 
+from coordinator.apps.common.providers import PROVIDERS, SERVICE_ACCOUNT_VARIABLE
 from coordinator.common.config.sdk import EndpointSettings, LlmSettings
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import ConfigError, InvalidRequest
-from coordinator.common.model.providers import PROVIDERS, SERVICE_ACCOUNT_VARIABLE
 from tests.integration.worker_agent.sdk.llm.test_providers import (
     AZURE,
     BEDROCK,

@@ -26,7 +26,7 @@ from tests.integration.worker_agent.sdk.llm.conftest import Tasks
 from tests.support.servers.llm import HI, STREAM, TOKENS, Provider, failure
 from tests.unit.worker_agent.sdk.test_replay import from_before_upgrade
 from worker_agent import App, Context, Step, Throttled, current_context
-from worker_agent.common import metrics
+from worker_agent.base import metrics
 from worker_agent.handler import leftovers
 from worker_agent.runtime.metering import meter
 from worker_agent.testing import AppTester

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from coordinator.apps.dev.dashboard import running_dashboard
 from coordinator.client import ClusterClient
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.console.formatting import percent
-from coordinator.local.dashboard import running_dashboard
 from coordinator.local.local_cluster import LocalCluster
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster

@@ -21,7 +21,7 @@ from coordinator.common.model.errors import ConfigError, InvalidRequest
 from tests.integration.worker_agent.sdk.llm.conftest import KEY, Tasks
 from tests.support.servers.llm import HI, TOKENS, Provider, app, events, failure
 from worker_agent import App, ModelError, PermanentError, current_context
-from worker_agent.common import metrics
+from worker_agent.base import metrics
 from worker_agent.common.model_errors import ModelOutage, ModelRefusal, requested_delay_s
 from worker_agent.examples.models import OPENAI_MODEL
 from worker_agent.testing import AppTester

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from coordinator.apps.common.providers import PROVIDERS
 from coordinator.common.config.sdk import EndpointSettings, LlmSettings
-from coordinator.common.model.providers import PROVIDERS
 from tests.support.access import clusterctl
 from tests.support.app_cluster import app_cluster
 from tests.support.waiting import WAIT_S

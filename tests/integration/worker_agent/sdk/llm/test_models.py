@@ -15,7 +15,7 @@ from tests.support.app_cluster import app_cluster
 from tests.support.servers.llm import app
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev import models
-from worker_agent.common import metrics
+from worker_agent.base import metrics
 from worker_agent.testing import AppTester
 
 pytestmark = [pytest.mark.models, pytest.mark.timeout(30 * WAIT_S)]  # The first run downloads and converts the models.

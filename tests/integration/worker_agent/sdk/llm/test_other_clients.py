@@ -20,7 +20,7 @@ from coordinator.common.model.errors import InvalidRequest
 from tests.integration.worker_agent.sdk.llm.conftest import Tasks
 from tests.support.servers.llm import HI, STREAM, TOKENS, USAGE, HeldStream, Provider, failure, sse, stream_of
 from worker_agent import Step, Throttled, current_context
-from worker_agent.common import metrics
+from worker_agent.base import metrics
 
 CHAT: dict[str, Any] = {"model": "gpt-5.2", "messages": [HI]}
 CLAUDE: dict[str, Any] = {"model": "claude-haiku-4-5", "messages": [HI], "max_tokens": 50}

@@ -21,7 +21,7 @@ from tests.support.faults.freezing import frozen
 from tests.support.forking import run_clusterctl
 from tests.support.gateway import gateway_address, gateway_process
 from tests.support.waiting import WAIT_S, wait_until
-from worker_agent.common.process.priority import GATEWAY_NICE
+from worker_agent.base.process.priority import GATEWAY_NICE
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs nice values and /proc")
 

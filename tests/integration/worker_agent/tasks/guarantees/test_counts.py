@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.apps.dev.dashboard import running_dashboard
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model.errors import Unreachable
-from coordinator.local.dashboard import running_dashboard
 from coordinator.local.local_cluster import LocalCluster
 from tests.integration.worker_agent.tasks.guarantees.support import APP
 from tests.support.access import clusterctl

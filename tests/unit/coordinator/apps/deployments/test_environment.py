@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.v1.release_pb2 import AppVariable, Deployment, Release
+from coordinator.apps.common.providers import GOOGLE, OPENAI
 from coordinator.apps.deployments.environment import (
     AppSettings,
     check_carried_keys,
@@ -19,7 +20,6 @@ from coordinator.apps.deployments.environment import (
 from coordinator.apps.deployments.variables import check_variables, variables_of_pools
 from coordinator.common.config.sdk import LlmSettings
 from coordinator.common.model.errors import ConfigError, InvalidRequest
-from coordinator.common.model.providers import GOOGLE, OPENAI
 
 URL = "https://models.example/v1"
 WITH_URL = json.dumps({"base_url": URL})

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.apps.serve import separate_accounts
 from coordinator.cli.main import run
 from coordinator.common.config.gateway import check_tls_choice
 from coordinator.common.config.loader import parse, render
 from coordinator.common.config.settings import ClusterConfig, WorkerSettings
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.endpoints import worker_endpoints
-from coordinator.local import separate_accounts
 from coordinator.local.machine import Machine, master_at
 
 LOCAL = (master_at("m1", "127.0.0.1"),)

@@ -16,8 +16,8 @@ from coordinator.fleet.monitoring.alerts.rules import BUILT_IN
 from tests.support.drivers.owner import POOL
 from tests.unit.coordinator.fleet.monitoring.test_monitor import WORK
 from tests.unit.coordinator.fleet.monitoring.test_symptoms import Pool
+from worker_agent.base import metrics
 from worker_agent.cluster.telemetry.recorded import RecordedMetrics
-from worker_agent.common import metrics
 from worker_agent.common.model_errors import ModelError
 from worker_agent.runtime.llm import health
 from worker_agent.runtime.llm.formats import describe

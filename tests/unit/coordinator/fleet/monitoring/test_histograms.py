@@ -27,7 +27,7 @@ from coordinator.fleet.monitoring.histograms import availability, queries, store
 from coordinator.fleet.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, History
 from tools.benchmarks.scaling.leader_cost import fleet_state
 from worker_agent.cluster.telemetry.histograms import HistogramReporter
-from worker_agent.cluster.telemetry.unserved import Unserved
+from worker_agent.tasks.load.unserved import Unserved
 
 START_MS = 20_000 * DAY_MS
 STATE = replace(fleet_state({"w1": ["a"]}), shards=Map({1: Shard(1, 0, 1 << 64, primary="w1")}))

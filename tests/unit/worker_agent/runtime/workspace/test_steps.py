@@ -17,7 +17,7 @@ import pytest
 
 from tests.unit.worker_agent.runtime.workspace.test_storage import SETTINGS, World, add_line, describe
 from worker_agent import Step, WorkspaceTooLarge
-from worker_agent.common.process.restrictions import kernel
+from worker_agent.base.process.restrictions import kernel
 from worker_agent.runtime.values.blobs import TaskBlobs
 from worker_agent.runtime.workspace import allowance, beneath, descriptors, manifest, transfer, watch
 from worker_agent.sdk.internals import Internals

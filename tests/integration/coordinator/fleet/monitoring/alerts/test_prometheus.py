@@ -27,7 +27,7 @@ pytestmark = pytest.mark.full
 
 APP = """
 from worker_agent import App, Context
-from worker_agent.common.metrics import record
+from worker_agent.base.metrics import record
 
 app = App()
 

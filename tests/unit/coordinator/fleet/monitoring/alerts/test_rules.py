@@ -20,7 +20,7 @@ from coordinator.fleet.monitoring.alerts.cli.rule_file import load_rules, to_ent
 from coordinator.fleet.monitoring.alerts.rules import BUILT_IN, validate_change
 from tools.dev.environment import ROOT
 from tools.docs.site.references import alerts
-from worker_agent.common.process.environment import without_secrets
+from worker_agent.base.process.environment import without_secrets
 
 
 def check(directory: Path, text: str) -> ChangeAlertRules:

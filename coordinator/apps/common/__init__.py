@@ -1,0 +1,1 @@
+"""What the agent platform's commands, dashboard and workers share."""

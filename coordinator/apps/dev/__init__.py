@@ -1,0 +1,1 @@
+"""clusterctl dev: a local cluster that reloads the app, with its self-check and its demo."""

@@ -1,1 +1,0 @@
-"""Tests of worker_agent.common.process."""

@@ -1,0 +1,1 @@
+"""Let callers upload and download the blobs that cluster/blobs/ stores."""
