@@ -42,10 +42,13 @@ if TYPE_CHECKING:
     from coordinator.fleet.tasks.client import PoolsClient, QueuesClient, TasksClient
 
 TIMEOUT_S = 10.0
+NAMESPACES: list[str] = []
+"""The class of each namespace, as "module:name"."""
 
 
 def _on_first_use(target: str) -> Any:
     """Declare a namespace whose class, "module:name", is imported on first use. Workers and most programs use few."""
+    NAMESPACES.append(target)
 
     def create(client: AsyncClusterClient | ClusterClient) -> Any:
         return client._connection.shared(resolve(target))

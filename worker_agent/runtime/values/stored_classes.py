@@ -1,7 +1,7 @@
-"""Take apart the objects of an app's or a library's own classes, and put them together again. Pure.
+"""Take apart the objects of an app's or a library's own classes, and put them together again.
 
-The invariant: a stored name finds only a data class that is already loaded. Nothing is imported, because stored text
-can come from a user's imported file.
+The invariant: a stored name finds only a data class that is already loaded, or one of our public API. It never chooses
+what is imported, because stored text can come from a user's imported file.
 
 Fields are put back without validation or `__init__`, so that they stay as they were. Besides, the providers' SDKs build
 their replies that way, and a reply often does not fit its own class.
@@ -13,10 +13,12 @@ import dataclasses
 import sys
 from collections.abc import Callable, Collection
 from enum import Enum, Flag
+from importlib import import_module
 from typing import Any, NamedTuple, NoReturn
 
 from pydantic import AnyUrl, BaseModel
 
+from coordinator.common.feature_list import resolve
 from coordinator.fleet.tasks.losses import excluded_values, lost_objects, private_data, private_objects, refuses_losses
 from worker_agent.runtime.values.field_changes import RenamedField, follow_renames
 
@@ -39,6 +41,25 @@ def class_name(kind: type) -> str:
 
 def look_up(name: str) -> type | None:
     """Return the class that a loaded module has under a name. One that a function defines has no such name."""
+    found = _look_up_loaded(name)
+    if found is None and name.startswith(("coordinator.", "worker_agent.")):
+        _load_public_api()
+        found = _look_up_loaded(name)
+    return found
+
+
+def _load_public_api() -> None:
+    """Import all of the SDK and the client. They load a feature on first use, but a replay skips the step that did."""
+    from coordinator.client.client import NAMESPACES
+
+    for package in map(import_module, ("coordinator.client", "worker_agent")):
+        for name in package.__all__:
+            getattr(package, name)
+    for target in NAMESPACES:
+        resolve(target)
+
+
+def _look_up_loaded(name: str) -> type | None:
     stored_module, _, qualified_name = name.partition(":")
     moved = [_rename(stored_module, old=stored, new=present) for present, stored in _STORED_PACKAGES.items()]
     loaded = (sys.modules[each] for each in (stored_module, *moved) if each in sys.modules)
