@@ -1,9 +1,18 @@
 """Combine all of a leader's controllers into one state machine.
 
-Ordering rules
-- Other controllers learn of a session only after its Welcome, so nothing is sent to a worker before that. They receive
-  its events only while it is the worker's current session, so a replaced session cannot act for a new process.
-- Within a step, membership's actions come first, and assignments precede feature dispatches.
+An event goes through five steps. Each depends on those before it:
+
+1. Decide whether the event comes from the worker's current session, so that a replaced one cannot act for a new
+   process. This is first because membership forgets a session when it closes, and the controllers must hear of that.
+2. Update the soft state that controllers share. Membership reads it too: a failover command takes the worker's shards
+   from the assignment index, and their new primaries from the replica reports.
+3. Run membership. It stores a heartbeat's metrics, and decides which workers are responsive.
+4. Run the other controllers, in the order of `_subscriptions`. They read those metrics and that set.
+5. Order the actions: first membership's, such as a Welcome, then the other controllers', then assignments, and last
+   the features' dispatches. So a worker knows its assignment before it is told to act on it.
+
+Sessions
+- Other controllers learn of a session only after its Welcome, so nothing is sent to a worker before that.
 - A worker receives its assignment after the Welcome and after every change. Rapid changes are coalesced: the first is
   sent immediately, the next after a delay proportional to the worker's shard count, since assignments are sent in full.
 
@@ -178,6 +187,7 @@ class LeaderControl:
             Subscription(self.copies, (Applied, ProposalEnded, SessionOpened, ReplicasReported, StatsReported)),
             Subscription(self._slow, (Applied, ProposalEnded), self._slow.problems),
             Subscription(QuarantineExpiry(state, tokens, now, wall), (Applied, ProposalEnded)),
+            # Before the balancer, which then plans with the changes to `FailedCopies` in the same step.
             Subscription(moves, _SHARD_EVENTS),
             Subscription(self._balance, (*_SHARD_EVENTS, PlanReady), lambda: self._throttle.problems(self._now)),
             Subscription(self._split_merge, _SHARD_EVENTS),
@@ -269,30 +279,16 @@ class LeaderControl:
     # Controller
 
     def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Reaction:
-        """Handle an event."""
+        """Handle an event, in the five steps of the module's docstring."""
         self._now = now
         actions: list[Action] = []
-        is_published = self._is_published(event)
-        if is_published and isinstance(event, HeartbeatReceived):
-            self._throttle.take(event.node_id, event.heartbeat.metrics)
-            if self._connectivity.take(now, self._state, event.node_id, event.heartbeat.metrics):
-                self._wakes[self._balance] = now
-            if self._slow.needs_check(event.heartbeat.metrics):
-                self._collect(actions, self._slow, self._slow.on_advance(now, wall))
-        elif is_published:
-            self._reports.take(event)
-            self._stats.take(now, event)
-        if isinstance(event, Applied):
-            self._state = event.state
-            affected = self._index.take(event.state, event.changes)
-            self._unsent |= affected
-            self._urgent |= affected if is_urgent(event.changes) else set()
-        self._collect(actions, self._membership, self._membership.on_event(now, wall, event))
+        is_published = self._is_published(event)  # Step 1
         if is_published:
-            self._publish(now, wall, event, actions)
-            if isinstance(event, HeartbeatReceived) and event.heartbeat.metrics.unwritable_shards:
-                actions += self._memory_pressure.fail_over(now, event.node_id)
-        return self._finish(now, wall, actions)
+            self._update_shared_state(now, event)  # Step 2
+        self._collect(actions, self._membership, self._membership.on_event(now, wall, event))  # Step 3
+        if is_published:
+            self._publish(now, wall, event, actions)  # Step 4
+        return self._finish(now, wall, actions)  # Step 5
 
     def on_advance(self, now: Monotonic, wall: WallMs) -> Reaction:
         """Handle expired timers."""
@@ -324,15 +320,40 @@ class LeaderControl:
             case _:
                 return True
 
+    def _update_shared_state(self, now: Monotonic, event: Event) -> None:
+        """Record an event in the soft state that several controllers read. No part of it depends on another."""
+        if isinstance(event, HeartbeatReceived):
+            self._throttle.take(event.node_id, event.heartbeat.metrics)
+            if self._connectivity.take(now, self._state, event.node_id, event.heartbeat.metrics):
+                self._wakes[self._balance] = now
+            return
+        self._reports.take(event)
+        self._stats.take(now, event)
+        if isinstance(event, Applied):
+            self._state = event.state
+            affected = self._index.take(event.state, event.changes)
+            self._unsent |= affected
+            if is_urgent(event.changes):
+                self._urgent |= affected
+
     def _publish(self, now: Monotonic, wall: WallMs, event: Event, actions: list[Action]) -> None:
+        """Run the controllers that an event concerns, other than `Membership`."""
         for controller in self._subscribers.get(type(event), ()):
             self._collect(actions, controller, controller.on_event(now, wall, event))
+        if isinstance(event, HeartbeatReceived):
+            # These two run only for a heartbeat that reports trouble, because heartbeats are so frequent.
+            metrics = event.heartbeat.metrics
+            if self._slow.needs_check(metrics):
+                self._collect(actions, self._slow, self._slow.on_advance(now, wall))
+            if metrics.unwritable_shards:
+                actions += self._memory_pressure.fail_over(now, event.node_id)
 
     def _collect(self, actions: list[Action], controller: Controller, step: Reaction) -> None:
         actions += step.actions
         self._wakes[controller] = step.next_wake
 
     def _finish(self, now: Monotonic, wall: WallMs, actions: list[Action]) -> Reaction:
+        """Announce the sessions that have just been welcomed, add the assignments, and order the actions."""
         for opened in self._membership.take_welcomed():
             self._unsent.add(opened.hello.node.id)
             self._urgent.add(opened.hello.node.id)
