@@ -27,7 +27,7 @@ async def read_body(request: web.Request) -> AsyncGenerator[bytes]:
         raise InvalidRequest("the request body has a Content-Encoding; send it uncompressed")
     usage = usage_of(request)
     if not request.content.is_eof():
-        usage.return_room()
+        usage.release_memory()
     try:
         async for data in stream_body(request):
             if len(data) > FREE_BYTES_MAX:
@@ -49,7 +49,7 @@ async def read_limited(request: web.Request, bytes_max: int) -> bytes:
                 raise PayloadTooLarge(f"the request body exceeds {bytes_max} bytes; send less")
             hold_body(request, size_bytes)
     usage = usage_of(request)
-    await usage.take_room(len(body))
+    await usage.reserve_memory(len(body))
     if len(body) > FREE_BYTES_MAX:
         value_count = count_values(body)
         await usage.charge_parsing(len(body), value_count)
@@ -67,9 +67,9 @@ async def read_arguments(request: web.Request, store: BlobStore) -> str:
         body = await _read_or_upload(request, store)
     usage = usage_of(request)
     if isinstance(body, Reference):
-        await usage.take_room()
+        await usage.reserve_memory()
         return str(body)
-    await usage.take_room(len(body))
+    await usage.reserve_memory(len(body))
     if len(body) > FREE_BYTES_MAX:
         await usage.charge(len(body), count_values(body))
     with suppress(UnicodeError):

@@ -14,7 +14,7 @@ from collections import OrderedDict
 BURST_REQUESTS = 200
 REQUESTS_PER_S = 20
 WAIT_S_MAX = 5.0
-"""The longest that a request waits. That makes room for 100, as many as a browser sends at once over HTTP/2."""
+"""The longest that a request waits. So 100 can queue, as many as a browser sends at once over HTTP/2."""
 USERS_MAX = 10_000
 """How many users are remembered. The one who has been silent for longest is forgotten, and gets a new burst."""
 

@@ -171,7 +171,7 @@ class TaskRoutes:
             async with router.permit_turn(submission) if is_refused_early else nullcontext(router) as permitted:
                 submission.arguments = await blobs.read_arguments(request, router.blobs(query.user))
                 outcome = await permitted.submit(submission)
-        usage_of(request).return_room()
+        usage_of(request).release_memory()
         accepted = schema.Accepted(outcome.id, outcome.is_duplicate)
         if is_streamed:
             return await self._stream(request, router, outcome.id, encode_event("accepted", schema.encode(accepted)))
@@ -187,7 +187,7 @@ class TaskRoutes:
         task_id = request.match_info["id"]
         query = parse_query(request, schema.WaitQuery)
         if query.wait_s:
-            usage_of(request).return_room()
+            usage_of(request).release_memory()
         task = await self.wait(router, task_id, remaining_s(request, query.wait_s)) or await router.get(task_id)
         return await _respond(request, router, schema.Task.from_proto(task))
 
@@ -360,7 +360,7 @@ def _may_need_upload(request: web.Request) -> bool:
 
 
 async def _hold_early_retry(request: web.Request, hold_s: float) -> None:
-    usage_of(request).return_room()  # The user's next request may be a Stop.
+    usage_of(request).release_memory()  # The user's next request may be a Stop.
     await hold_refusal(request, hold_s)
 
 

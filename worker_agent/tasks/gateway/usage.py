@@ -2,17 +2,17 @@
 
 | What | Limit for a user's tokens | Beyond it |
 | --- | --- | --- |
-| Requests | A rate (rate_limit.py), and `OPEN_REQUESTS_MAX` at once | They wait, and are refused after `WAIT_S_MAX` |
+| Requests | A rate (rate_limit.py), and a concurrency limit | They wait, and are refused after `WAIT_S_MAX` |
 | Streams that only follow | `FOLLOWERS_MAX` | They are refused |
 | Work: bytes and JSON values in either direction, and calls to the owner | A rate (rate_limit.py) | It waits |
-| Requests that are being worked on | Their *room* | They wait |
+| Requests that are being worked on | The memory that they have reserved | They wait |
 | Connections, and bodies and responses in memory | The listener's limits for an end user | They are refused |
 
-A request needs room because its cost is known too late. A page's size is known once it has been read, and a body
-exists about eight times on its way to storage. A request returns its room before it waits for its caller or for a task,
-so neither a slow caller nor a slow task keeps any.
+A request reserves memory in advance because its cost is known too late. A page's size is known once it has been read,
+and a body exists about eight times on its way to storage. A request releases its reservation before it waits for its
+caller or for a task, so neither a slow caller nor a slow task delays the others.
 
-A service is trusted, and speaks for many users. So its requests only wait for room, and only with a large body.
+A service is trusted, and speaks for many users. So its requests only reserve memory, and only for a large body.
 """
 
 from __future__ import annotations
@@ -34,16 +34,17 @@ from worker_agent.tasks.gateway.bodies import count_values
 from worker_agent.tasks.gateway.rate_limit import WAIT_S_MAX, RequestPacer, WorkPacer
 
 OPEN_REQUESTS_MAX = 48
+"""The concurrency limit of one user's requests."""
 FOLLOWERS_MAX = 32
-"""Such a stream may stay open for ever. The user's other places are left for sending messages, and for stopping."""
+"""Such a stream may stay open for ever. The rest of the concurrency limit is for sending messages, and for stopping."""
 SMALL_BYTES_MAX = 64 << 10
-"""The largest body that takes none of the room of all users, so that ordinary requests never wait behind large ones."""
-REQUEST_ROOM_BYTES = 1 << 20
-"""The least room that a user token's request takes. It is the size of a page."""
+"""The largest body that is not counted in `TOTAL_BYTES_MAX`, so that ordinary requests never wait behind large ones."""
+RESERVATION_BYTES_MIN = 1 << 20
+"""The least memory that a user token's request reserves. It is the size of a page."""
 USER_BYTES_MAX = 4 << 20
-"""The room of one user."""
+"""The memory that one user's requests may reserve."""
 TOTAL_BYTES_MAX = 64 << 20
-"""That of all users. It is over twice the largest body, so that one user always leaves room for another."""
+"""The same for all users. It is over twice the largest body, so that one user always leaves enough for another."""
 FREE_BYTES_MAX = 4 << 10
 """The largest body or part of a response that is not charged. The rates of requests and of a reply's words bound it."""
 VALUE_BYTES = 200
@@ -57,47 +58,47 @@ TOO_MANY_REQUESTS = "You are sending requests too quickly. Please try again in a
 TOO_MANY_OPEN = "You have too many conversations open at once. Please close some, and try again."
 
 
-class _Room:
-    """A number of bytes that are lent in the order of asking. More than all of them are lent to one holder alone."""
+class _MemoryPool:
+    """Grants memory reservations in FIFO order. One that exceeds the whole pool is granted when the pool is unused."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
-        self._held_bytes = 0
+        self._reserved_bytes = 0
         self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
 
-    async def take(self, size_bytes: int) -> None:
+    async def reserve(self, size_bytes: int) -> None:
         if not self._waiters and self._fits(size_bytes):
-            self._held_bytes += size_bytes
+            self._reserved_bytes += size_bytes
             return
         granted = asyncio.get_running_loop().create_future()
         self._waiters.append((size_bytes, granted))
         try:
             await granted
         except asyncio.CancelledError:
-            self.give_back(0 if granted.cancelled() else size_bytes)
+            self.release(0 if granted.cancelled() else size_bytes)
             raise
 
-    def give_back(self, size_bytes: int) -> None:
-        self._held_bytes -= size_bytes
+    def release(self, size_bytes: int) -> None:
+        self._reserved_bytes -= size_bytes
         while self._waiters:
             wanted_bytes, granted = self._waiters[0]
             if not granted.cancelled():
                 if not self._fits(wanted_bytes):
                     return
-                self._held_bytes += wanted_bytes
+                self._reserved_bytes += wanted_bytes
                 granted.set_result(None)
             self._waiters.popleft()
 
     def _fits(self, size_bytes: int) -> bool:
-        return not self._held_bytes or self._held_bytes + size_bytes <= self._bytes_max
+        return not self._reserved_bytes or self._reserved_bytes + size_bytes <= self._bytes_max
 
 
 class _Share:
     """What one user's open requests share. It exists as long as they do."""
 
     def __init__(self) -> None:
-        self.room = _Room(USER_BYTES_MAX)
-        self.places = asyncio.Semaphore(OPEN_REQUESTS_MAX)
+        self.memory = _MemoryPool(USER_BYTES_MAX)
+        self.concurrency_limit = asyncio.Semaphore(OPEN_REQUESTS_MAX)
         self.follower_count = 0
 
 
@@ -107,7 +108,7 @@ class Shares:
     def __init__(self) -> None:
         self.requests = RequestPacer()
         self.work = WorkPacer()
-        self.room = _Room(TOTAL_BYTES_MAX)
+        self.memory = _MemoryPool(TOTAL_BYTES_MAX)
         self.by_user: WeakValueDictionary[str, _Share] = WeakValueDictionary()
 
 
@@ -119,20 +120,20 @@ class Usage:
         self._shares = shares
         self._user = user
         self._share: _Share | None = None
-        self._room_bytes = 0
-        self._taken: list[_Room] = []
-        """The rooms of which it has `_room_bytes`."""
+        self._reservation_bytes = 0
+        self._pools: list[_MemoryPool] = []
+        """The pools in which it has reserved `_reservation_bytes`."""
         request[_USAGE] = self
 
-    async def take_room(self, size_bytes: int = 0) -> None:
+    async def reserve_memory(self, size_bytes: int = 0) -> None:
         """Wait until the request may be worked on. `size_bytes` is that of a body which has arrived in full."""
         if size_bytes > SMALL_BYTES_MAX:
-            await self._take(size_bytes, is_large=True)
+            await self._reserve(size_bytes, is_large=True)
 
-    def return_room(self) -> None:
-        """Give up any room. Call it before waiting for a task with the response not yet begun."""
-        while self._taken:
-            self._taken.pop().give_back(self._room_bytes)
+    def release_memory(self) -> None:
+        """Release any reservation. Call it before waiting for a task with the response not yet begun."""
+        while self._pools:
+            self._pools.pop().release(self._reservation_bytes)
 
     async def charge(self, size_bytes: int, value_count: int = 0) -> None:
         """Count the work on some bytes and JSON values. Wait if the user has lately caused too much."""
@@ -160,7 +161,7 @@ class Usage:
 
     def close(self) -> None:
         """Give up everything."""
-        self.return_room()
+        self.release_memory()
 
     def _find_share(self) -> _Share:
         if self._share is None:
@@ -168,16 +169,16 @@ class Usage:
             self._shares.by_user[self._user] = self._share
         return self._share
 
-    async def _take(self, size_bytes: int, *, is_large: bool) -> None:
-        self.return_room()  # Two requests that kept some while they wait for more would wait for each other.
-        self._room_bytes = size_bytes
-        own_room = self._find_share().room
-        await own_room.take(size_bytes)
-        self._taken.append(own_room)
+    async def _reserve(self, size_bytes: int, *, is_large: bool) -> None:
+        self.release_memory()  # Two requests that kept some while they wait for more would wait for each other.
+        self._reservation_bytes = size_bytes
+        own_pool = self._find_share().memory
+        await own_pool.reserve(size_bytes)
+        self._pools.append(own_pool)
         await self._work(0)
         if is_large:  # Last, so that only a user's share of a flood is ahead of other users.
-            await self._shares.room.take(size_bytes)
-            self._taken.append(self._shares.room)
+            await self._shares.memory.reserve(size_bytes)
+            self._pools.append(self._shares.memory)
 
     async def _work(self, work_s: float) -> None:
         """Count some work, and wait for the user's earlier work."""
@@ -186,7 +187,8 @@ class Usage:
 class UserUsage(Usage):
     """What one request with a user token uses."""
 
-    _has_place = False
+    _has_permit = False
+    """Whether it counts towards its user's concurrency limit."""
     _is_follower = False
     _body_bytes = 0
     _history_bytes = 0
@@ -202,24 +204,24 @@ class UserUsage(Usage):
             # A flood ignores Retry-After, so quick refusals would fill the loop too.
             await hold_refusal(request, WAIT_S_MAX)
             raise _too_many_requests(request)
-        places = self._find_share().places
-        if wait_s or places.locked():
+        concurrency_limit = self._find_share().concurrency_limit
+        if wait_s or concurrency_limit.locked():
             try:
                 async with queued(request, wait_s + WAIT_S_MAX):
                     await asyncio.sleep(wait_s)
-                    await places.acquire()
+                    await concurrency_limit.acquire()
             except TimeoutError:
                 raise _too_many_requests(request) from None
         else:
-            await places.acquire()
-        self._has_place = True
+            await concurrency_limit.acquire()
+        self._has_permit = True
         if request.method in ("GET", "HEAD") or request.content.is_eof():  # Otherwise, once its body has arrived.
-            await self.take_room()
+            await self.reserve_memory()
 
-    async def take_room(self, size_bytes: int = 0) -> None:
+    async def reserve_memory(self, size_bytes: int = 0) -> None:
         is_large = size_bytes > SMALL_BYTES_MAX
-        if is_large or not self._taken:
-            await self._take(max(size_bytes, REQUEST_ROOM_BYTES), is_large=is_large)
+        if is_large or not self._pools:
+            await self._reserve(max(size_bytes, RESERVATION_BYTES_MIN), is_large=is_large)
 
     async def charge(self, size_bytes: int, value_count: int = 0) -> None:
         await self._work(size_bytes * rate_limit.BYTE_WORK_S + value_count * rate_limit.VALUE_WORK_S)
@@ -250,8 +252,8 @@ class UserUsage(Usage):
     async def send(self, response: web.StreamResponse, data: bytes, *, is_json: bool = True) -> None:
         if self._is_within_part:  # An error would end up in the middle of an event.
             raise self._abort()
-        if self._taken:
-            self.return_room()
+        if self._pools:
+            self.release_memory()
         if len(data) <= FREE_BYTES_MAX:
             if self._response_bytes:
                 self._hold_response(0)
@@ -284,10 +286,10 @@ class UserUsage(Usage):
         return sent
 
     def close(self) -> None:
-        self.return_room()
+        self.release_memory()
         share = self._share
-        if share and self._has_place:
-            share.places.release()
+        if share and self._has_permit:
+            share.concurrency_limit.release()
         if share and self._is_follower:
             share.follower_count -= 1
 
@@ -351,7 +353,7 @@ def usage_of(request: web.Request) -> Usage:
 
 
 def count_usage(application: web.Application) -> None:
-    """End the usage of an application's requests. They lose their room when their response begins."""
+    """End the usage of an application's requests. A memory reservation ends when the response begins."""
 
     @web.middleware
     async def close_at_end(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -364,10 +366,10 @@ def count_usage(application: web.Application) -> None:
             if usage:
                 usage.close()
 
-    async def return_room(request: web.Request, response: web.StreamResponse) -> None:
+    async def release_memory(request: web.Request, response: web.StreamResponse) -> None:
         usage = request.get(_USAGE)
         if usage:
-            usage.return_room()
+            usage.release_memory()
 
     application.middlewares.append(close_at_end)
-    application.on_response_prepare.append(return_room)
+    application.on_response_prepare.append(release_memory)

@@ -156,7 +156,7 @@ class WebhookRoutes:
             check = asyncio.ensure_future(self._call(VerifyWebhook(raw)))
             try:
                 verified = await shield(check)
-            except asyncio.CancelledError:  # Keep the place, or callers that hang up could pile up work.
+            except asyncio.CancelledError:  # Keep the permit, or callers that hang up could pile up work.
                 with suppress(CoordinatorError):
                     await check
                 raise

@@ -347,11 +347,11 @@ class HttpListener:
             raise self._refusal(connection, load.describe(caller))
         if not connection.caller:
             self._exemptions = min(self._exemptions + EXEMPTIONS_EARNED, EXEMPTIONS_MAX)
-        # Nothing takes a place back from a caller, so each must leave as many as it has: one alone gets half.
+        # A running request is never ended, so each caller must leave as many connections as it uses: one gets half.
         admitted_count = len(self._body_bytes)
-        places_left = self._kept_max - (admitted_count - len(self._queued))
-        places_taken = load.requests - load.queued
-        if places_taken and places_taken >= places_left:
+        free_count = self._kept_max - (admitted_count - len(self._queued))
+        used_count = load.requests - load.queued
+        if used_count and used_count >= free_count:
             raise self._refusal(connection, load.describe(caller))
         if connection in self._anonymous and not self._make_room():
             raise self._refusal(connection, "the server has too many connections; try again")
@@ -442,7 +442,7 @@ def admit_caller(request: web.Request, caller: str, *, is_end_user: bool = False
 def queued(request: web.Request, timeout_s: float) -> AbstractAsyncContextManager[None]:
     """Return the context in which an admitted request waits to begin.
 
-    It raises TimeoutError after `timeout_s`, or earlier if the port needs the room. The handler must then refuse.
+    It raises TimeoutError after `timeout_s`, or earlier if the port is full. The handler must then refuse.
     """
     return request.app[_LISTENER]._queue(request, timeout_s)
 
@@ -454,7 +454,7 @@ def identity_of(request: web.Request) -> Identity | None:
 
 
 async def hold_refusal(request: web.Request, hold_s: float) -> None:
-    """Delay the refusal of an admitted request, to slow its caller down. Return early if the port needs the room."""
+    """Delay the refusal of an admitted request, to slow its caller down. Return early if the port is full."""
     with suppress(TimeoutError):
         async with queued(request, hold_s):
             await asyncio.Future()
@@ -464,7 +464,7 @@ def hold_body(request: web.Request, size_bytes: int) -> None:
     """Count an admitted request as keeping this much in memory, until the next call or until its handler returns.
 
     Raises:
-        Overloaded: The caller or the port has no room for that.
+        Overloaded: That would exceed the memory limit of the caller or the port.
         ConnectionError: The caller has gone.
     """
     request.app[_LISTENER]._hold_body(request, size_bytes)

@@ -46,16 +46,16 @@ class Requests:
         self.started: list[web.Request] = []
 
     async def send(self, users: list[str], size_bytes: int = MIB, *, is_service: bool = False) -> int:
-        """Send a body for each user, and return how many more have got room. An empty one returns its room."""
+        """Send a body for each user, and return how many more have reserved memory. An empty one releases it."""
 
         async def handle(request: web.Request) -> web.StreamResponse:
             if is_service:
                 Usage(request, self.shares, request.query["user"])
             else:
                 await UserUsage(request, self.shares, request.query["user"]).begin()
-            await usage_of(request).take_room(size_bytes)
+            await usage_of(request).reserve_memory(size_bytes)
             if not size_bytes:
-                usage_of(request).return_room()
+                usage_of(request).release_memory()
             self.started.append(request)
             return await asyncio.Future()
 
@@ -67,7 +67,7 @@ class Requests:
         return await self.settle()
 
     async def settle(self, wait_s: float = 1) -> int:
-        """Return how many more requests have got room after some time."""
+        """Return how many more requests have reserved memory after some time."""
         before = len(self.started)
         with skipping_waits():
             await asyncio.sleep(wait_s)
@@ -92,7 +92,7 @@ async def test_one_user_s_bodies_wait_and_another_s_do_not(requests: Requests) -
     assert await requests.send(["ann"]) == 1
 
 
-async def test_small_requests_need_room_only_with_a_user_token(requests: Requests) -> None:
+async def test_small_requests_reserve_memory_only_with_a_user_token(requests: Requests) -> None:
     """Each may read a page."""
     assert await requests.send(["mallory"] * 10, 1) == 4
     assert await requests.send(["mallory"] * 500, SMALL_BYTES_MAX, is_service=True) == 500
@@ -105,18 +105,18 @@ async def test_a_service_s_users_share_only_the_total(requests: Requests) -> Non
     assert await requests.settle() == 1
 
 
-async def test_the_largest_bodies_go_one_at_a_time_and_leave_room_for_another_user(requests: Requests) -> None:
+async def test_the_largest_bodies_go_one_at_a_time_and_leave_memory_for_another_user(requests: Requests) -> None:
     assert await requests.send(["mallory"] * 2, BODY_BYTES_MAX) == 1
     assert await requests.send(["ann"], BODY_BYTES_MAX) == 1
 
 
-async def test_a_stream_keeps_no_room(requests: Requests) -> None:
+async def test_a_stream_keeps_no_reservation(requests: Requests) -> None:
     assert await requests.send(["ann"] * 2, USER_BYTES_MAX) == 1
     await web.StreamResponse().prepare(requests.started[0])
     assert await requests.settle() == 1
 
 
-async def test_a_caller_who_leaves_the_queue_keeps_no_room(requests: Requests) -> None:
+async def test_a_caller_who_leaves_the_queue_keeps_no_reservation(requests: Requests) -> None:
     assert await requests.send(["ann"] * 3, USER_BYTES_MAX) == 1
     requests.handlers[1].cancel()
     assert await requests.settle() == 0
@@ -124,7 +124,7 @@ async def test_a_caller_who_leaves_the_queue_keeps_no_room(requests: Requests) -
     assert await requests.settle() == 1
 
 
-async def test_a_request_beyond_the_open_ones_waits_for_a_place_and_is_then_refused(requests: Requests) -> None:
+async def test_a_request_beyond_the_concurrency_limit_waits_and_is_then_refused(requests: Requests) -> None:
     assert await requests.send(["mallory"] * (OPEN_REQUESTS_MAX + 2), 0) == OPEN_REQUESTS_MAX
     assert await requests.send(["ann"], 0) == 1
     requests.handlers[0].cancel()

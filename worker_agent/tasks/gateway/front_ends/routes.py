@@ -336,7 +336,7 @@ async def _read_files(run: FrontEndRun, files: Sequence[FileSource]) -> list[Fil
     # A few bytes name a large file, so the limits apply before any is read.
     sizes_bytes = [stored[each.source][1].size_bytes if each.source in stored else 0 for each in files]
     model.check_attachment_sizes(sizes_bytes)
-    await run.usage.take_room(sum(sizes_bytes))
+    await run.usage.reserve_memory(sum(sizes_bytes))
     found = []
     for file in files:
         if file.source in stored:

@@ -46,7 +46,7 @@ class FrontEndRun:
     async def load(self, limit: int) -> None:
         """Read the last visible events, up to about HISTORY_BYTES."""
         self._drop_events()
-        await self.usage.take_room()
+        await self.usage.reserve_memory()
         page = self.page
         try:
             page = await self.calls.read(self.thread, limit=limit, view="visible")
@@ -145,7 +145,7 @@ class FrontEndRun:
         if self._is_over(position):
             return
         self._drop_events()
-        self.usage.return_room()
+        self.usage.release_memory()
         async with aclosing(self.calls.follow(self.thread, position)) as updates:
             async for update in updates:
                 yield update.events

@@ -309,7 +309,7 @@ class Exchange:
         if large and large.size_bytes > MESSAGE_BYTES_MAX:
             return messages.tool_error(f"the result exceeds {MESSAGE_BYTES_MAX} bytes; get it from /v1/tasks/{task.id}")
         if large:
-            await usage_of(self._request).take_room(large.size_bytes)
+            await usage_of(self._request).reserve_memory(large.size_bytes)
         catalog = await self._router.catalog.get()
         definition = catalog.tasks.get(task.name) or TaskDefinition()
         result = await load_value(self._router.blobs(task.user), task.result or "null")
