@@ -1,4 +1,4 @@
-"""Generate the API code and the client's records from proto/, the option reference, and the benchmarks' results."""
+"""Generate the API code and the client's records from proto/, and the pages and tables that describe the code."""
 
 from __future__ import annotations
 
@@ -10,9 +10,12 @@ from pathlib import Path
 
 from tools.benchmarks.page.render import render_benchmarks, render_front_page
 from tools.benchmarks.records import FRONT_PAGE, RecordError, load
+from tools.dev.blocks import MissingBlock
 from tools.dev.environment import ROOT
 from tools.dev.option_reference import OPTION_REFERENCE, render_reference
 from tools.dev.records import RECORDS, render_records
+from tools.dev.scaling_table import SCALING_PAGE, render_scaling_rules
+from tools.dev.service_table import SERVICES_PAGE, render_services
 
 GENERATED = Path("coordinator/api/v1")
 """The output directory matches the path of the proto files, so generated imports need no patching."""
@@ -69,12 +72,15 @@ def main(arguments: list[str]) -> int:
             recorded = load(ROOT)
             pages = render_benchmarks(recorded)
             pages[FRONT_PAGE] = render_front_page(recorded, (ROOT / FRONT_PAGE).read_text(encoding="utf-8"))
+            pages[SCALING_PAGE] = render_scaling_rules(ROOT)
             generate(ROOT, Path(scratch))
-        except (subprocess.CalledProcessError, FileNotFoundError, RecordError) as error:
+            descriptor_set = Path(scratch, DESCRIPTORS).read_bytes()
+            pages[SERVICES_PAGE] = render_services(ROOT, descriptor_set)
+        except (subprocess.CalledProcessError, FileNotFoundError, MissingBlock, RecordError) as error:
             print(f"tools/generate: {error}", file=sys.stderr)
             return 1
         fresh, committed = read_generated(Path(scratch)), read_generated(ROOT)
-        records = render_records(ROOT, Path(scratch, DESCRIPTORS).read_bytes())
+        records = render_records(ROOT, descriptor_set)
     found = differences(committed, fresh)
     if not options.check:
         (ROOT / RECORDS).write_text(records, encoding="utf-8", newline="\n")

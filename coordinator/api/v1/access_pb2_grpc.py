@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class AccessServiceStub:
-    """Served by every master.
+    """Renews and revokes certificates. Served by every master.
     """
 
     def __init__(self, channel):
@@ -63,7 +63,7 @@ class AccessServiceStub:
 
 
 class AccessServiceServicer:
-    """Served by every master.
+    """Renews and revokes certificates. Served by every master.
     """
 
     def GetAccessPolicy(self, request, context):
@@ -138,7 +138,7 @@ def add_AccessServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class AccessService:
-    """Served by every master.
+    """Renews and revokes certificates. Served by every master.
     """
 
     @staticmethod
@@ -278,7 +278,7 @@ class AccessService:
 
 
 class DaemonAccessServiceStub:
-    """Served by every master and worker, about itself.
+    """Shows one daemon's audit log and access state. Served by every master and worker, about itself.
     """
 
     def __init__(self, channel):
@@ -300,7 +300,7 @@ class DaemonAccessServiceStub:
 
 
 class DaemonAccessServiceServicer:
-    """Served by every master and worker, about itself.
+    """Shows one daemon's audit log and access state. Served by every master and worker, about itself.
     """
 
     def GetAccessStatus(self, request, context):
@@ -339,7 +339,7 @@ def add_DaemonAccessServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class DaemonAccessService:
-    """Served by every master and worker, about itself.
+    """Shows one daemon's audit log and access state. Served by every master and worker, about itself.
     """
 
     @staticmethod

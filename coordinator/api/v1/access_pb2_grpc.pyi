@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class AccessServiceStub:
-    """Served by every master."""
+    """Renews and revokes certificates. Served by every master."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -46,7 +46,7 @@ class AccessServiceStub:
 
 @_typing.type_check_only
 class AccessServiceAsyncStub(AccessServiceStub):
-    """Served by every master."""
+    """Renews and revokes certificates. Served by every master."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetAccessPolicy: _aio.UnaryUnaryMultiCallable[_access_pb2.GetAccessPolicyRequest, _access_pb2.GetAccessPolicyResponse]  # type: ignore[assignment]
@@ -61,7 +61,7 @@ class AccessServiceAsyncStub(AccessServiceStub):
     """Stores the next CA's key on this master, if it has the current CA's key."""
 
 class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every master."""
+    """Renews and revokes certificates. Served by every master."""
 
     @_abc_1.abstractmethod
     def GetAccessPolicy(
@@ -106,7 +106,7 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
 def add_AccessServiceServicer_to_server(servicer: AccessServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class DaemonAccessServiceStub:
-    """Served by every master and worker, about itself."""
+    """Shows one daemon's audit log and access state. Served by every master and worker, about itself."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -119,7 +119,7 @@ class DaemonAccessServiceStub:
 
 @_typing.type_check_only
 class DaemonAccessServiceAsyncStub(DaemonAccessServiceStub):
-    """Served by every master and worker, about itself."""
+    """Shows one daemon's audit log and access state. Served by every master and worker, about itself."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetAccessStatus: _aio.UnaryUnaryMultiCallable[_access_pb2.GetAccessStatusRequest, _access_pb2.GetAccessStatusResponse]  # type: ignore[assignment]
@@ -128,7 +128,7 @@ class DaemonAccessServiceAsyncStub(DaemonAccessServiceStub):
     """Returns the newest audit records."""
 
 class DaemonAccessServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every master and worker, about itself."""
+    """Shows one daemon's audit log and access state. Served by every master and worker, about itself."""
 
     @_abc_1.abstractmethod
     def GetAccessStatus(

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class AlertServiceStub:
-    """Served by every master.
+    """Manages alerts, their rules and silences. Served by every master.
     """
 
     def __init__(self, channel):
@@ -68,7 +68,7 @@ class AlertServiceStub:
 
 
 class AlertServiceServicer:
-    """Served by every master.
+    """Manages alerts, their rules and silences. Served by every master.
     """
 
     def ListAlerts(self, request, context):
@@ -155,7 +155,7 @@ def add_AlertServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class AlertService:
-    """Served by every master.
+    """Manages alerts, their rules and silences. Served by every master.
     """
 
     @staticmethod

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class AlertServiceStub:
-    """Served by every master."""
+    """Manages alerts, their rules and silences. Served by every master."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -48,7 +48,7 @@ class AlertServiceStub:
 
 @_typing.type_check_only
 class AlertServiceAsyncStub(AlertServiceStub):
-    """Served by every master."""
+    """Manages alerts, their rules and silences. Served by every master."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListAlerts: _aio.UnaryUnaryMultiCallable[_alert_pb2.ListAlertsRequest, _alert_pb2.ListAlertsResponse]  # type: ignore[assignment]
@@ -65,7 +65,7 @@ class AlertServiceAsyncStub(AlertServiceStub):
     """Queues a test alert, which resolves at the next evaluation."""
 
 class AlertServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every master."""
+    """Manages alerts, their rules and silences. Served by every master."""
 
     @_abc_1.abstractmethod
     def ListAlerts(

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class BackupServiceStub:
-    """The leader answers for the cluster, by asking each master about its own `backup.url`.
+    """Takes and lists backups. The leader answers for the cluster, by asking each master about its own `backup.url`.
     """
 
     def __init__(self, channel):
@@ -53,7 +53,7 @@ class BackupServiceStub:
 
 
 class BackupServiceServicer:
-    """The leader answers for the cluster, by asking each master about its own `backup.url`.
+    """Takes and lists backups. The leader answers for the cluster, by asking each master about its own `backup.url`.
     """
 
     def ListBackups(self, request, context):
@@ -104,7 +104,7 @@ def add_BackupServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class BackupService:
-    """The leader answers for the cluster, by asking each master about its own `backup.url`.
+    """Takes and lists backups. The leader answers for the cluster, by asking each master about its own `backup.url`.
     """
 
     @staticmethod

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class BackupServiceStub:
-    """The leader answers for the cluster, by asking each master about its own `backup.url`."""
+    """Takes and lists backups. The leader answers for the cluster, by asking each master about its own `backup.url`."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -42,7 +42,7 @@ class BackupServiceStub:
 
 @_typing.type_check_only
 class BackupServiceAsyncStub(BackupServiceStub):
-    """The leader answers for the cluster, by asking each master about its own `backup.url`."""
+    """Takes and lists backups. The leader answers for the cluster, by asking each master about its own `backup.url`."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListBackups: _aio.UnaryUnaryMultiCallable[_backup_pb2.ListBackupsRequest, _backup_pb2.ListBackupsResponse]  # type: ignore[assignment]
@@ -53,7 +53,7 @@ class BackupServiceAsyncStub(BackupServiceStub):
     """Makes this master take a backup, and returns once it is stored. Cancelling the call abandons the backup."""
 
 class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
-    """The leader answers for the cluster, by asking each master about its own `backup.url`."""
+    """Takes and lists backups. The leader answers for the cluster, by asking each master about its own `backup.url`."""
 
     @_abc_1.abstractmethod
     def ListBackups(

@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class BlobServiceStub:
-    """Served by the primary of the user's shard; calls are not forwarded. Every call can be repeated.
+    """Stores users' files and large values. Served by the primary of the user's shard; calls are not forwarded. Every call
+    can be repeated.
 
     A blob is cut into parts of 256 KiB, and each is compressed as one Zstandard frame. The text
     "<blob ID, SIZE bytes>" refers to it, and may stand in place of a task's arguments or result, a step's result or a
@@ -77,7 +78,8 @@ class BlobServiceStub:
 
 
 class BlobServiceServicer:
-    """Served by the primary of the user's shard; calls are not forwarded. Every call can be repeated.
+    """Stores users' files and large values. Served by the primary of the user's shard; calls are not forwarded. Every call
+    can be repeated.
 
     A blob is cut into parts of 256 KiB, and each is compressed as one Zstandard frame. The text
     "<blob ID, SIZE bytes>" refers to it, and may stand in place of a task's arguments or result, a step's result or a
@@ -180,7 +182,8 @@ def add_BlobServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class BlobService:
-    """Served by the primary of the user's shard; calls are not forwarded. Every call can be repeated.
+    """Stores users' files and large values. Served by the primary of the user's shard; calls are not forwarded. Every call
+    can be repeated.
 
     A blob is cut into parts of 256 KiB, and each is compressed as one Zstandard frame. The text
     "<blob ID, SIZE bytes>" refers to it, and may stand in place of a task's arguments or result, a step's result or a

@@ -27,7 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class BlobServiceStub:
-    """Served by the primary of the user's shard; calls are not forwarded. Every call can be repeated.
+    """Stores users' files and large values. Served by the primary of the user's shard; calls are not forwarded. Every call
+    can be repeated.
 
     A blob is cut into parts of 256 KiB, and each is compressed as one Zstandard frame. The text
     "<blob ID, SIZE bytes>" refers to it, and may stand in place of a task's arguments or result, a step's result or a
@@ -55,7 +56,8 @@ class BlobServiceStub:
 
 @_typing.type_check_only
 class BlobServiceAsyncStub(BlobServiceStub):
-    """Served by the primary of the user's shard; calls are not forwarded. Every call can be repeated.
+    """Stores users' files and large values. Served by the primary of the user's shard; calls are not forwarded. Every call
+    can be repeated.
 
     A blob is cut into parts of 256 KiB, and each is compressed as one Zstandard frame. The text
     "<blob ID, SIZE bytes>" refers to it, and may stand in place of a task's arguments or result, a step's result or a
@@ -79,7 +81,8 @@ class BlobServiceAsyncStub(BlobServiceStub):
     """Returns a page of all of a user's complete blobs, including large values and those that await collection."""
 
 class BlobServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by the primary of the user's shard; calls are not forwarded. Every call can be repeated.
+    """Stores users' files and large values. Served by the primary of the user's shard; calls are not forwarded. Every call
+    can be repeated.
 
     A blob is cut into parts of 256 KiB, and each is compressed as one Zstandard frame. The text
     "<blob ID, SIZE bytes>" refers to it, and may stand in place of a task's arguments or result, a step's result or a

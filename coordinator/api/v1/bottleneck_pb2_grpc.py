@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class BottleneckServiceStub:
-    """Served by the leader. Other masters redirect to it.
+    """Reports bottlenecks and their remedies. Served by the leader. Other masters redirect to it.
     """
 
     def __init__(self, channel):
@@ -43,7 +43,7 @@ class BottleneckServiceStub:
 
 
 class BottleneckServiceServicer:
-    """Served by the leader. Other masters redirect to it.
+    """Reports bottlenecks and their remedies. Served by the leader. Other masters redirect to it.
     """
 
     def ListBottlenecks(self, request, context):
@@ -70,7 +70,7 @@ def add_BottleneckServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class BottleneckService:
-    """Served by the leader. Other masters redirect to it.
+    """Reports bottlenecks and their remedies. Served by the leader. Other masters redirect to it.
     """
 
     @staticmethod

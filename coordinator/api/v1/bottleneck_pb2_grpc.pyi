@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class BottleneckServiceStub:
-    """Served by the leader. Other masters redirect to it."""
+    """Reports bottlenecks and their remedies. Served by the leader. Other masters redirect to it."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -38,14 +38,14 @@ class BottleneckServiceStub:
 
 @_typing.type_check_only
 class BottleneckServiceAsyncStub(BottleneckServiceStub):
-    """Served by the leader. Other masters redirect to it."""
+    """Reports bottlenecks and their remedies. Served by the leader. Other masters redirect to it."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListBottlenecks: _aio.UnaryUnaryMultiCallable[_bottleneck_pb2.ListBottlenecksRequest, _bottleneck_pb2.ListBottlenecksResponse]  # type: ignore[assignment]
     """Returns the latest evaluation."""
 
 class BottleneckServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by the leader. Other masters redirect to it."""
+    """Reports bottlenecks and their remedies. Served by the leader. Other masters redirect to it."""
 
     @_abc_1.abstractmethod
     def ListBottlenecks(

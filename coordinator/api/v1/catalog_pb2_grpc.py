@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class CatalogServiceStub:
-    """Served by every master.
+    """Keeps the definitions of the app's tasks. Served by every master.
     """
 
     def __init__(self, channel):
@@ -53,7 +53,7 @@ class CatalogServiceStub:
 
 
 class CatalogServiceServicer:
-    """Served by every master.
+    """Keeps the definitions of the app's tasks. Served by every master.
     """
 
     def GetCatalog(self, request, context):
@@ -104,7 +104,7 @@ def add_CatalogServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class CatalogService:
-    """Served by every master.
+    """Keeps the definitions of the app's tasks. Served by every master.
     """
 
     @staticmethod

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class CatalogServiceStub:
-    """Served by every master."""
+    """Keeps the definitions of the app's tasks. Served by every master."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -42,7 +42,7 @@ class CatalogServiceStub:
 
 @_typing.type_check_only
 class CatalogServiceAsyncStub(CatalogServiceStub):
-    """Served by every master."""
+    """Keeps the definitions of the app's tasks. Served by every master."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetCatalog: _aio.UnaryUnaryMultiCallable[_catalog_pb2.GetCatalogRequest, _catalog_pb2.GetCatalogResponse]  # type: ignore[assignment]
@@ -53,7 +53,7 @@ class CatalogServiceAsyncStub(CatalogServiceStub):
     """Deletes task and pipeline definitions, all or none."""
 
 class CatalogServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every master."""
+    """Keeps the definitions of the app's tasks. Served by every master."""
 
     @_abc_1.abstractmethod
     def GetCatalog(

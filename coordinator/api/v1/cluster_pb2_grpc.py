@@ -1292,7 +1292,7 @@ class ClusterService:
 
 
 class BatchServiceStub:
-    """Served by every master. Shares the cost of one gRPC call among concurrent changes.
+    """Shares the cost of one gRPC call among concurrent changes. Served by every master.
     """
 
     def __init__(self, channel):
@@ -1309,7 +1309,7 @@ class BatchServiceStub:
 
 
 class BatchServiceServicer:
-    """Served by every master. Shares the cost of one gRPC call among concurrent changes.
+    """Shares the cost of one gRPC call among concurrent changes. Served by every master.
     """
 
     def CallBatch(self, request, context):
@@ -1336,7 +1336,7 @@ def add_BatchServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class BatchService:
-    """Served by every master. Shares the cost of one gRPC call among concurrent changes.
+    """Shares the cost of one gRPC call among concurrent changes. Served by every master.
     """
 
     @staticmethod

@@ -396,7 +396,7 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
 def add_ClusterServiceServicer_to_server(servicer: ClusterServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class BatchServiceStub:
-    """Served by every master. Shares the cost of one gRPC call among concurrent changes."""
+    """Shares the cost of one gRPC call among concurrent changes. Served by every master."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -407,14 +407,14 @@ class BatchServiceStub:
 
 @_typing.type_check_only
 class BatchServiceAsyncStub(BatchServiceStub):
-    """Served by every master. Shares the cost of one gRPC call among concurrent changes."""
+    """Shares the cost of one gRPC call among concurrent changes. Served by every master."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     CallBatch: _aio.UnaryUnaryMultiCallable[_cluster_pb2.CallBatchRequest, _cluster_pb2.CallBatchResponse]  # type: ignore[assignment]
     """Calls one method several times, concurrently. Each call is authorized, and succeeds or fails, on its own."""
 
 class BatchServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every master. Shares the cost of one gRPC call among concurrent changes."""
+    """Shares the cost of one gRPC call among concurrent changes. Served by every master."""
 
     @_abc_1.abstractmethod
     def CallBatch(

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class DispatchServiceStub:
-    """Served by shard workers, for workers only.
+    """Dispatches tasks to instances. Served by shard workers, for workers only.
     """
 
     def __init__(self, channel):
@@ -53,7 +53,7 @@ class DispatchServiceStub:
 
 
 class DispatchServiceServicer:
-    """Served by shard workers, for workers only.
+    """Dispatches tasks to instances. Served by shard workers, for workers only.
     """
 
     def Attach(self, request_iterator, context):
@@ -104,7 +104,7 @@ def add_DispatchServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class DispatchService:
-    """Served by shard workers, for workers only.
+    """Dispatches tasks to instances. Served by shard workers, for workers only.
     """
 
     @staticmethod

@@ -39,7 +39,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class DispatchServiceStub:
-    """Served by shard workers, for workers only."""
+    """Dispatches tasks to instances. Served by shard workers, for workers only."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -54,7 +54,7 @@ class DispatchServiceStub:
 
 @_typing.type_check_only
 class DispatchServiceAsyncStub(DispatchServiceStub):
-    """Served by shard workers, for workers only."""
+    """Dispatches tasks to instances. Served by shard workers, for workers only."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Attach: _aio.StreamStreamMultiCallable[_dispatch_pb2.InstanceFrame, _dispatch_pb2.DispatcherFrame]  # type: ignore[assignment]
@@ -65,7 +65,7 @@ class DispatchServiceAsyncStub(DispatchServiceStub):
     """Tells how far some tasks have come, and what they wait for."""
 
 class DispatchServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by shard workers, for workers only."""
+    """Dispatches tasks to instances. Served by shard workers, for workers only."""
 
     @_abc_1.abstractmethod
     def Attach(

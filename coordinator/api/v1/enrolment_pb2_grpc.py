@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class EnrolmentServiceStub:
-    """Served by every master.
+    """Manages join tokens. Served by every master.
     """
 
     def __init__(self, channel):
@@ -63,7 +63,7 @@ class EnrolmentServiceStub:
 
 
 class EnrolmentServiceServicer:
-    """Served by every master.
+    """Manages join tokens. Served by every master.
     """
 
     def CreateJoinToken(self, request, context):
@@ -138,7 +138,7 @@ def add_EnrolmentServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class EnrolmentService:
-    """Served by every master.
+    """Manages join tokens. Served by every master.
     """
 
     @staticmethod

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class EnrolmentServiceStub:
-    """Served by every master."""
+    """Manages join tokens. Served by every master."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -46,7 +46,7 @@ class EnrolmentServiceStub:
 
 @_typing.type_check_only
 class EnrolmentServiceAsyncStub(EnrolmentServiceStub):
-    """Served by every master."""
+    """Manages join tokens. Served by every master."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     CreateJoinToken: _aio.UnaryUnaryMultiCallable[_enrolment_pb2.CreateJoinTokenRequest, _enrolment_pb2.CreateJoinTokenResponse]  # type: ignore[assignment]
@@ -61,7 +61,7 @@ class EnrolmentServiceAsyncStub(EnrolmentServiceStub):
     """Returns what a new master needs. The caller must have joined with a master's token that is still valid."""
 
 class EnrolmentServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every master."""
+    """Manages join tokens. Served by every master."""
 
     @_abc_1.abstractmethod
     def CreateJoinToken(

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class KeyServiceStub:
-    """Served by every master.
+    """Distributes and rotates the cluster's secret keys. Served by every master.
     """
 
     def __init__(self, channel):
@@ -48,7 +48,7 @@ class KeyServiceStub:
 
 
 class KeyServiceServicer:
-    """Served by every master.
+    """Distributes and rotates the cluster's secret keys. Served by every master.
     """
 
     def GetClusterKeys(self, request, context):
@@ -87,7 +87,7 @@ def add_KeyServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class KeyService:
-    """Served by every master.
+    """Distributes and rotates the cluster's secret keys. Served by every master.
     """
 
     @staticmethod

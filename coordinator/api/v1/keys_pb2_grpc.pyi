@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class KeyServiceStub:
-    """Served by every master."""
+    """Distributes and rotates the cluster's secret keys. Served by every master."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -40,7 +40,7 @@ class KeyServiceStub:
 
 @_typing.type_check_only
 class KeyServiceAsyncStub(KeyServiceStub):
-    """Served by every master."""
+    """Distributes and rotates the cluster's secret keys. Served by every master."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetClusterKeys: _aio.UnaryUnaryMultiCallable[_keys_pb2.GetClusterKeysRequest, _keys_pb2.GetClusterKeysResponse]  # type: ignore[assignment]
@@ -49,7 +49,7 @@ class KeyServiceAsyncStub(KeyServiceStub):
     """Creates a key for users' secrets. TaskService.ReencryptSecrets applies it to those that exist."""
 
 class KeyServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every master."""
+    """Distributes and rotates the cluster's secret keys. Served by every master."""
 
     @_abc_1.abstractmethod
     def GetClusterKeys(

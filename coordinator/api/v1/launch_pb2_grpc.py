@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class LaunchServiceStub:
-    """Serves the output of runs.
+    """Serves the output of cron runs.
     """
 
     def __init__(self, channel):
@@ -43,7 +43,7 @@ class LaunchServiceStub:
 
 
 class LaunchServiceServicer:
-    """Serves the output of runs.
+    """Serves the output of cron runs.
     """
 
     def ReadOutput(self, request, context):
@@ -70,7 +70,7 @@ def add_LaunchServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class LaunchService:
-    """Serves the output of runs.
+    """Serves the output of cron runs.
     """
 
     @staticmethod

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class LaunchServiceStub:
-    """Serves the output of runs."""
+    """Serves the output of cron runs."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -38,14 +38,14 @@ class LaunchServiceStub:
 
 @_typing.type_check_only
 class LaunchServiceAsyncStub(LaunchServiceStub):
-    """Serves the output of runs."""
+    """Serves the output of cron runs."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ReadOutput: _aio.UnaryStreamMultiCallable[_launch_pb2.ReadOutputRequest, _launch_pb2.ReadOutputResponse]  # type: ignore[assignment]
     """Stream an attempt's output from an offset, optionally following it until the run ends."""
 
 class LaunchServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Serves the output of runs."""
+    """Serves the output of cron runs."""
 
     @_abc_1.abstractmethod
     def ReadOutput(

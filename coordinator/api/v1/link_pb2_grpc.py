@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class LinkServiceStub:
-    """Served by every shard worker to the other workers. Clients may call Relay too.
+    """Finds peer ports, and relays calls to other workers. Served by every shard worker to the other workers. Clients may
+    call Relay too.
     """
 
     def __init__(self, channel):
@@ -48,7 +49,8 @@ class LinkServiceStub:
 
 
 class LinkServiceServicer:
-    """Served by every shard worker to the other workers. Clients may call Relay too.
+    """Finds peer ports, and relays calls to other workers. Served by every shard worker to the other workers. Clients may
+    call Relay too.
     """
 
     def GetPeerAddress(self, request, context):
@@ -87,7 +89,8 @@ def add_LinkServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class LinkService:
-    """Served by every shard worker to the other workers. Clients may call Relay too.
+    """Finds peer ports, and relays calls to other workers. Served by every shard worker to the other workers. Clients may
+    call Relay too.
     """
 
     @staticmethod

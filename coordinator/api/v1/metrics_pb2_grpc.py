@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class MetricsServiceStub:
-    """Served by every master. Current values come from the leader, and history from the master that is called.
+    """Reports metrics and capacity. Served by every master. Current values come from the leader, and history from the
+    master that is called.
     """
 
     def __init__(self, channel):
@@ -83,7 +84,8 @@ class MetricsServiceStub:
 
 
 class MetricsServiceServicer:
-    """Served by every master. Current values come from the leader, and history from the master that is called.
+    """Reports metrics and capacity. Served by every master. Current values come from the leader, and history from the
+    master that is called.
     """
 
     def GetMetrics(self, request, context):
@@ -206,7 +208,8 @@ def add_MetricsServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class MetricsService:
-    """Served by every master. Current values come from the leader, and history from the master that is called.
+    """Reports metrics and capacity. Served by every master. Current values come from the leader, and history from the
+    master that is called.
     """
 
     @staticmethod

@@ -27,7 +27,9 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class MetricsServiceStub:
-    """Served by every master. Current values come from the leader, and history from the master that is called."""
+    """Reports metrics and capacity. Served by every master. Current values come from the leader, and history from the
+    master that is called.
+    """
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -54,7 +56,9 @@ class MetricsServiceStub:
 
 @_typing.type_check_only
 class MetricsServiceAsyncStub(MetricsServiceStub):
-    """Served by every master. Current values come from the leader, and history from the master that is called."""
+    """Reports metrics and capacity. Served by every master. Current values come from the leader, and history from the
+    master that is called.
+    """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetMetrics: _aio.UnaryUnaryMultiCallable[_metrics_pb2.GetMetricsRequest, _metrics_pb2.GetMetricsResponse]  # type: ignore[assignment]
@@ -77,7 +81,9 @@ class MetricsServiceAsyncStub(MetricsServiceStub):
     """Returns a page of stored history, for a master that has been away."""
 
 class MetricsServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every master. Current values come from the leader, and history from the master that is called."""
+    """Reports metrics and capacity. Served by every master. Current values come from the leader, and history from the
+    master that is called.
+    """
 
     @_abc_1.abstractmethod
     def GetMetrics(

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class PolicyServiceStub:
-    """Served by the leader.
+    """Changes the settings of a running cluster. Served by the leader.
     """
 
     def __init__(self, channel):
@@ -48,7 +48,7 @@ class PolicyServiceStub:
 
 
 class PolicyServiceServicer:
-    """Served by the leader.
+    """Changes the settings of a running cluster. Served by the leader.
     """
 
     def GetPolicy(self, request, context):
@@ -87,7 +87,7 @@ def add_PolicyServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class PolicyService:
-    """Served by the leader.
+    """Changes the settings of a running cluster. Served by the leader.
     """
 
     @staticmethod

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class PolicyServiceStub:
-    """Served by the leader."""
+    """Changes the settings of a running cluster. Served by the leader."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -40,7 +40,7 @@ class PolicyServiceStub:
 
 @_typing.type_check_only
 class PolicyServiceAsyncStub(PolicyServiceStub):
-    """Served by the leader."""
+    """Changes the settings of a running cluster. Served by the leader."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetPolicy: _aio.UnaryUnaryMultiCallable[_policy_pb2.GetPolicyRequest, _policy_pb2.GetPolicyResponse]  # type: ignore[assignment]
@@ -49,7 +49,7 @@ class PolicyServiceAsyncStub(PolicyServiceStub):
     """Replaces what has been applied."""
 
 class PolicyServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by the leader."""
+    """Changes the settings of a running cluster. Served by the leader."""
 
     @_abc_1.abstractmethod
     def GetPolicy(

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ProvisioningServiceStub:
-    """Served by every master.
+    """Manages the instances that the cluster starts. Served by every master.
     """
 
     def __init__(self, channel):
@@ -48,7 +48,7 @@ class ProvisioningServiceStub:
 
 
 class ProvisioningServiceServicer:
-    """Served by every master.
+    """Manages the instances that the cluster starts. Served by every master.
     """
 
     def ListManagedInstances(self, request, context):
@@ -87,7 +87,7 @@ def add_ProvisioningServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ProvisioningService:
-    """Served by every master.
+    """Manages the instances that the cluster starts. Served by every master.
     """
 
     @staticmethod

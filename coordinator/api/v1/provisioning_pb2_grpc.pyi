@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ProvisioningServiceStub:
-    """Served by every master."""
+    """Manages the instances that the cluster starts. Served by every master."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -40,7 +40,7 @@ class ProvisioningServiceStub:
 
 @_typing.type_check_only
 class ProvisioningServiceAsyncStub(ProvisioningServiceStub):
-    """Served by every master."""
+    """Manages the instances that the cluster starts. Served by every master."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListManagedInstances: _aio.UnaryUnaryMultiCallable[_provisioning_pb2.ListManagedInstancesRequest, _provisioning_pb2.ListManagedInstancesResponse]  # type: ignore[assignment]
@@ -49,7 +49,7 @@ class ProvisioningServiceAsyncStub(ProvisioningServiceStub):
     """Starts a new instance, then drains the given one."""
 
 class ProvisioningServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every master."""
+    """Manages the instances that the cluster starts. Served by every master."""
 
     @_abc_1.abstractmethod
     def ListManagedInstances(

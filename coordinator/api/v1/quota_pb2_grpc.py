@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class QuotaPolicyServiceStub:
-    """Served by every master.
+    """Manages quota limits. Served by every master.
     """
 
     def __init__(self, channel):
@@ -48,7 +48,7 @@ class QuotaPolicyServiceStub:
 
 
 class QuotaPolicyServiceServicer:
-    """Served by every master.
+    """Manages quota limits. Served by every master.
     """
 
     def GetQuotaPolicy(self, request, context):
@@ -87,7 +87,7 @@ def add_QuotaPolicyServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class QuotaPolicyService:
-    """Served by every master.
+    """Manages quota limits. Served by every master.
     """
 
     @staticmethod
@@ -146,8 +146,8 @@ class QuotaPolicyService:
 
 
 class QuotaServiceStub:
-    """Served by every worker. Leave `is_routed` unset, and the worker forwards the call to the ledger. If it is set, a
-    worker that does not host the ledger fails with NotPrimary.
+    """Counts usage against the quotas. Served by every worker. Leave `is_routed` unset, and the worker forwards the call to
+    the ledger. If it is set, a worker that does not host the ledger fails with NotPrimary.
     """
 
     def __init__(self, channel):
@@ -184,8 +184,8 @@ class QuotaServiceStub:
 
 
 class QuotaServiceServicer:
-    """Served by every worker. Leave `is_routed` unset, and the worker forwards the call to the ledger. If it is set, a
-    worker that does not host the ledger fails with NotPrimary.
+    """Counts usage against the quotas. Served by every worker. Leave `is_routed` unset, and the worker forwards the call to
+    the ledger. If it is set, a worker that does not host the ledger fails with NotPrimary.
     """
 
     def ApplyQuota(self, request, context):
@@ -260,8 +260,8 @@ def add_QuotaServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class QuotaService:
-    """Served by every worker. Leave `is_routed` unset, and the worker forwards the call to the ledger. If it is set, a
-    worker that does not host the ledger fails with NotPrimary.
+    """Counts usage against the quotas. Served by every worker. Leave `is_routed` unset, and the worker forwards the call to
+    the ledger. If it is set, a worker that does not host the ledger fails with NotPrimary.
     """
 
     @staticmethod

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class QuotaPolicyServiceStub:
-    """Served by every master."""
+    """Manages quota limits. Served by every master."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -40,7 +40,7 @@ class QuotaPolicyServiceStub:
 
 @_typing.type_check_only
 class QuotaPolicyServiceAsyncStub(QuotaPolicyServiceStub):
-    """Served by every master."""
+    """Manages quota limits. Served by every master."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetQuotaPolicy: _aio.UnaryUnaryMultiCallable[_quota_pb2.GetQuotaPolicyRequest, _quota_pb2.GetQuotaPolicyResponse]  # type: ignore[assignment]
@@ -49,7 +49,7 @@ class QuotaPolicyServiceAsyncStub(QuotaPolicyServiceStub):
     """Changes one rule. Workers apply it within about two seconds."""
 
 class QuotaPolicyServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every master."""
+    """Manages quota limits. Served by every master."""
 
     @_abc_1.abstractmethod
     def GetQuotaPolicy(
@@ -70,8 +70,8 @@ class QuotaPolicyServiceServicer(metaclass=_abc_1.ABCMeta):
 def add_QuotaPolicyServiceServicer_to_server(servicer: QuotaPolicyServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class QuotaServiceStub:
-    """Served by every worker. Leave `is_routed` unset, and the worker forwards the call to the ledger. If it is set, a
-    worker that does not host the ledger fails with NotPrimary.
+    """Counts usage against the quotas. Served by every worker. Leave `is_routed` unset, and the worker forwards the call to
+    the ledger. If it is set, a worker that does not host the ledger fails with NotPrimary.
     """
 
     @_typing.overload
@@ -91,8 +91,8 @@ class QuotaServiceStub:
 
 @_typing.type_check_only
 class QuotaServiceAsyncStub(QuotaServiceStub):
-    """Served by every worker. Leave `is_routed` unset, and the worker forwards the call to the ledger. If it is set, a
-    worker that does not host the ledger fails with NotPrimary.
+    """Counts usage against the quotas. Served by every worker. Leave `is_routed` unset, and the worker forwards the call to
+    the ledger. If it is set, a worker that does not host the ledger fails with NotPrimary.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -108,8 +108,8 @@ class QuotaServiceAsyncStub(QuotaServiceStub):
     """Corrects what an account has used. Call it until it is done. It is never forwarded, so call the ledger's worker."""
 
 class QuotaServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every worker. Leave `is_routed` unset, and the worker forwards the call to the ledger. If it is set, a
-    worker that does not host the ledger fails with NotPrimary.
+    """Counts usage against the quotas. Served by every worker. Leave `is_routed` unset, and the worker forwards the call to
+    the ledger. If it is set, a worker that does not host the ledger fails with NotPrimary.
     """
 
     @_abc_1.abstractmethod

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ReleaseServiceStub:
-    """Served by every master.
+    """Manages deployments. Served by every master.
     """
 
     def __init__(self, channel):
@@ -53,7 +53,7 @@ class ReleaseServiceStub:
 
 
 class ReleaseServiceServicer:
-    """Served by every master.
+    """Manages deployments. Served by every master.
     """
 
     def ListReleases(self, request, context):
@@ -104,7 +104,7 @@ def add_ReleaseServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ReleaseService:
-    """Served by every master.
+    """Manages deployments. Served by every master.
     """
 
     @staticmethod

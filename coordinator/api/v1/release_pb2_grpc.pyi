@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ReleaseServiceStub:
-    """Served by every master."""
+    """Manages deployments. Served by every master."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -42,7 +42,7 @@ class ReleaseServiceStub:
 
 @_typing.type_check_only
 class ReleaseServiceAsyncStub(ReleaseServiceStub):
-    """Served by every master."""
+    """Manages deployments. Served by every master."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListReleases: _aio.UnaryUnaryMultiCallable[_release_pb2.ListReleasesRequest, _release_pb2.ListReleasesResponse]  # type: ignore[assignment]
@@ -53,7 +53,7 @@ class ReleaseServiceAsyncStub(ReleaseServiceStub):
     """Makes a release current, unless another deployment has taken its number."""
 
 class ReleaseServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every master."""
+    """Manages deployments. Served by every master."""
 
     @_abc_1.abstractmethod
     def ListReleases(

@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class ReplicationServiceStub:
-    """Served on the peer port only. A worker opens one stream to each worker that it shares a shard with.
+    """Replicates shards. Served on the peer port only. A worker opens one stream to each worker that it shares a shard
+    with.
     """
 
     def __init__(self, channel):
@@ -43,7 +44,8 @@ class ReplicationServiceStub:
 
 
 class ReplicationServiceServicer:
-    """Served on the peer port only. A worker opens one stream to each worker that it shares a shard with.
+    """Replicates shards. Served on the peer port only. A worker opens one stream to each worker that it shares a shard
+    with.
     """
 
     def Open(self, request_iterator, context):
@@ -71,7 +73,8 @@ def add_ReplicationServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ReplicationService:
-    """Served on the peer port only. A worker opens one stream to each worker that it shares a shard with.
+    """Replicates shards. Served on the peer port only. A worker opens one stream to each worker that it shares a shard
+    with.
     """
 
     @staticmethod

@@ -27,7 +27,9 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ReplicationServiceStub:
-    """Served on the peer port only. A worker opens one stream to each worker that it shares a shard with."""
+    """Replicates shards. Served on the peer port only. A worker opens one stream to each worker that it shares a shard
+    with.
+    """
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -40,7 +42,9 @@ class ReplicationServiceStub:
 
 @_typing.type_check_only
 class ReplicationServiceAsyncStub(ReplicationServiceStub):
-    """Served on the peer port only. A worker opens one stream to each worker that it shares a shard with."""
+    """Replicates shards. Served on the peer port only. A worker opens one stream to each worker that it shares a shard
+    with.
+    """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Open: _aio.StreamStreamMultiCallable[_replication_pb2.ShardMessage, _replication_pb2.ShardMessage]  # type: ignore[assignment]
@@ -49,7 +53,9 @@ class ReplicationServiceAsyncStub(ReplicationServiceStub):
     """
 
 class ReplicationServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served on the peer port only. A worker opens one stream to each worker that it shares a shard with."""
+    """Replicates shards. Served on the peer port only. A worker opens one stream to each worker that it shares a shard
+    with.
+    """
 
     @_abc_1.abstractmethod
     def Open(

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ScalingServiceStub:
-    """Served by the masters.
+    """Inspects and controls autoscaling. Served by the masters.
     """
 
     def __init__(self, channel):
@@ -63,7 +63,7 @@ class ScalingServiceStub:
 
 
 class ScalingServiceServicer:
-    """Served by the masters.
+    """Inspects and controls autoscaling. Served by the masters.
     """
 
     def GetScalingStatus(self, request, context):
@@ -138,7 +138,7 @@ def add_ScalingServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ScalingService:
-    """Served by the masters.
+    """Inspects and controls autoscaling. Served by the masters.
     """
 
     @staticmethod

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ScalingServiceStub:
-    """Served by the masters."""
+    """Inspects and controls autoscaling. Served by the masters."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -46,7 +46,7 @@ class ScalingServiceStub:
 
 @_typing.type_check_only
 class ScalingServiceAsyncStub(ScalingServiceStub):
-    """Served by the masters."""
+    """Inspects and controls autoscaling. Served by the masters."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetScalingStatus: _aio.UnaryUnaryMultiCallable[_scaling_pb2.GetScalingStatusRequest, _scaling_pb2.GetScalingStatusResponse]  # type: ignore[assignment]
@@ -61,7 +61,7 @@ class ScalingServiceAsyncStub(ScalingServiceStub):
     """Clears the failed start of a worker with shards, so that another may be started. Refused if none has failed."""
 
 class ScalingServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by the masters."""
+    """Inspects and controls autoscaling. Served by the masters."""
 
     @_abc_1.abstractmethod
     def GetScalingStatus(

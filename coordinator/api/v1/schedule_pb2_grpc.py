@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class ScheduleServiceStub:
-    """Served by every shard worker. A request with a `token` has only that token's permissions, and a schedule outside its
-    scope is treated as missing. A stateless instance must send one.
+    """Manages users' schedules. Served by every shard worker. A request with a `token` has only that token's permissions,
+    and a schedule outside its scope is treated as missing. A stateless instance must send one.
     """
 
     def __init__(self, channel):
@@ -59,8 +59,8 @@ class ScheduleServiceStub:
 
 
 class ScheduleServiceServicer:
-    """Served by every shard worker. A request with a `token` has only that token's permissions, and a schedule outside its
-    scope is treated as missing. A stateless instance must send one.
+    """Manages users' schedules. Served by every shard worker. A request with a `token` has only that token's permissions,
+    and a schedule outside its scope is treated as missing. A stateless instance must send one.
     """
 
     def PutSchedule(self, request, context):
@@ -123,8 +123,8 @@ def add_ScheduleServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ScheduleService:
-    """Served by every shard worker. A request with a `token` has only that token's permissions, and a schedule outside its
-    scope is treated as missing. A stateless instance must send one.
+    """Manages users' schedules. Served by every shard worker. A request with a `token` has only that token's permissions,
+    and a schedule outside its scope is treated as missing. A stateless instance must send one.
     """
 
     @staticmethod

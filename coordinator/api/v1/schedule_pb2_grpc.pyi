@@ -27,8 +27,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ScheduleServiceStub:
-    """Served by every shard worker. A request with a `token` has only that token's permissions, and a schedule outside its
-    scope is treated as missing. A stateless instance must send one.
+    """Manages users' schedules. Served by every shard worker. A request with a `token` has only that token's permissions,
+    and a schedule outside its scope is treated as missing. A stateless instance must send one.
     """
 
     @_typing.overload
@@ -46,8 +46,8 @@ class ScheduleServiceStub:
 
 @_typing.type_check_only
 class ScheduleServiceAsyncStub(ScheduleServiceStub):
-    """Served by every shard worker. A request with a `token` has only that token's permissions, and a schedule outside its
-    scope is treated as missing. A stateless instance must send one.
+    """Manages users' schedules. Served by every shard worker. A request with a `token` has only that token's permissions,
+    and a schedule outside its scope is treated as missing. A stateless instance must send one.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -61,8 +61,8 @@ class ScheduleServiceAsyncStub(ScheduleServiceStub):
     """Counts the schedules that name certain tasks, in one page of all the schedules of a shard. It takes no token."""
 
 class ScheduleServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every shard worker. A request with a `token` has only that token's permissions, and a schedule outside its
-    scope is treated as missing. A stateless instance must send one.
+    """Manages users' schedules. Served by every shard worker. A request with a `token` has only that token's permissions,
+    and a schedule outside its scope is treated as missing. A stateless instance must send one.
     """
 
     @_abc_1.abstractmethod

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class SessionServiceStub:
-    """Served by every master; only the leader keeps a session open.
+    """Carries heartbeats and assignments. Served by every master; only the leader keeps a session open.
     """
 
     def __init__(self, channel):
@@ -43,7 +43,7 @@ class SessionServiceStub:
 
 
 class SessionServiceServicer:
-    """Served by every master; only the leader keeps a session open.
+    """Carries heartbeats and assignments. Served by every master; only the leader keeps a session open.
     """
 
     def Open(self, request_iterator, context):
@@ -70,7 +70,7 @@ def add_SessionServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class SessionService:
-    """Served by every master; only the leader keeps a session open.
+    """Carries heartbeats and assignments. Served by every master; only the leader keeps a session open.
     """
 
     @staticmethod

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class SessionServiceStub:
-    """Served by every master; only the leader keeps a session open."""
+    """Carries heartbeats and assignments. Served by every master; only the leader keeps a session open."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -38,14 +38,14 @@ class SessionServiceStub:
 
 @_typing.type_check_only
 class SessionServiceAsyncStub(SessionServiceStub):
-    """Served by every master; only the leader keeps a session open."""
+    """Carries heartbeats and assignments. Served by every master; only the leader keeps a session open."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Open: _aio.StreamStreamMultiCallable[_session_pb2.OpenRequest, _session_pb2.OpenResponse]  # type: ignore[assignment]
     """Opens the worker's session. The first request is a Hello; the first response a Welcome or a Redirect."""
 
 class SessionServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every master; only the leader keeps a session open."""
+    """Carries heartbeats and assignments. Served by every master; only the leader keeps a session open."""
 
     @_abc_1.abstractmethod
     def Open(

@@ -26,9 +26,10 @@ if _version_not_supported:
 
 
 class StateServiceStub:
-    """Served by every worker for the shards that it is primary of. Other requests are forwarded, or rejected with
-    ErrorDetail.primary_address. Operations are linearizable per user, except for `stale` reads. A worker
-    whose whole machine was paused, with its clock, can also answer reads with old data until its lease ends.
+    """Stores users' values and logs. Served by every worker for the shards that it is primary of. Other requests are
+    forwarded, or rejected with ErrorDetail.primary_address. Operations are linearizable per user, except for `stale`
+    reads. A worker whose whole machine was paused, with its clock, can also answer reads with old data until its lease
+    ends.
     """
 
     def __init__(self, channel):
@@ -85,9 +86,10 @@ class StateServiceStub:
 
 
 class StateServiceServicer:
-    """Served by every worker for the shards that it is primary of. Other requests are forwarded, or rejected with
-    ErrorDetail.primary_address. Operations are linearizable per user, except for `stale` reads. A worker
-    whose whole machine was paused, with its clock, can also answer reads with old data until its lease ends.
+    """Stores users' values and logs. Served by every worker for the shards that it is primary of. Other requests are
+    forwarded, or rejected with ErrorDetail.primary_address. Operations are linearizable per user, except for `stale`
+    reads. A worker whose whole machine was paused, with its clock, can also answer reads with old data until its lease
+    ends.
     """
 
     def Write(self, request, context):
@@ -211,9 +213,10 @@ def add_StateServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class StateService:
-    """Served by every worker for the shards that it is primary of. Other requests are forwarded, or rejected with
-    ErrorDetail.primary_address. Operations are linearizable per user, except for `stale` reads. A worker
-    whose whole machine was paused, with its clock, can also answer reads with old data until its lease ends.
+    """Stores users' values and logs. Served by every worker for the shards that it is primary of. Other requests are
+    forwarded, or rejected with ErrorDetail.primary_address. Operations are linearizable per user, except for `stale`
+    reads. A worker whose whole machine was paused, with its clock, can also answer reads with old data until its lease
+    ends.
     """
 
     @staticmethod

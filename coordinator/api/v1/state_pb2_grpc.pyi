@@ -27,9 +27,10 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class StateServiceStub:
-    """Served by every worker for the shards that it is primary of. Other requests are forwarded, or rejected with
-    ErrorDetail.primary_address. Operations are linearizable per user, except for `stale` reads. A worker
-    whose whole machine was paused, with its clock, can also answer reads with old data until its lease ends.
+    """Stores users' values and logs. Served by every worker for the shards that it is primary of. Other requests are
+    forwarded, or rejected with ErrorDetail.primary_address. Operations are linearizable per user, except for `stale`
+    reads. A worker whose whole machine was paused, with its clock, can also answer reads with old data until its lease
+    ends.
     """
 
     @_typing.overload
@@ -59,9 +60,10 @@ class StateServiceStub:
 
 @_typing.type_check_only
 class StateServiceAsyncStub(StateServiceStub):
-    """Served by every worker for the shards that it is primary of. Other requests are forwarded, or rejected with
-    ErrorDetail.primary_address. Operations are linearizable per user, except for `stale` reads. A worker
-    whose whole machine was paused, with its clock, can also answer reads with old data until its lease ends.
+    """Stores users' values and logs. Served by every worker for the shards that it is primary of. Other requests are
+    forwarded, or rejected with ErrorDetail.primary_address. Operations are linearizable per user, except for `stale`
+    reads. A worker whose whole machine was paused, with its clock, can also answer reads with old data until its lease
+    ends.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -87,9 +89,10 @@ class StateServiceAsyncStub(StateServiceStub):
     """Loads backup data into a shard that is being restored. Idempotent. Only the primary answers; the call is not forwarded."""
 
 class StateServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every worker for the shards that it is primary of. Other requests are forwarded, or rejected with
-    ErrorDetail.primary_address. Operations are linearizable per user, except for `stale` reads. A worker
-    whose whole machine was paused, with its clock, can also answer reads with old data until its lease ends.
+    """Stores users' values and logs. Served by every worker for the shards that it is primary of. Other requests are
+    forwarded, or rejected with ErrorDetail.primary_address. Operations are linearizable per user, except for `stale`
+    reads. A worker whose whole machine was paused, with its clock, can also answer reads with old data until its lease
+    ends.
     """
 
     @_abc_1.abstractmethod

@@ -26,9 +26,9 @@ if _version_not_supported:
 
 
 class TaskServiceStub:
-    """Served by shard workers. A task is stored in its user's shard, and that shard's primary is its owner. Leave
-    `is_routed` unset in requests: the worker then passes the call on to the owner. With it set, a worker answers only for
-    the shards that it owns, and otherwise fails with NotPrimary.
+    """Runs tasks, and keeps threads and secrets. Served by shard workers. A task is stored in its user's shard, and that
+    shard's primary is its owner. Leave `is_routed` unset in requests: the worker then passes the call on to the owner.
+    With it set, a worker answers only for the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
     found. A credential requires `is_routed`. A stateless instance has no permissions of its own, so it must send one.
@@ -190,9 +190,9 @@ class TaskServiceStub:
 
 
 class TaskServiceServicer:
-    """Served by shard workers. A task is stored in its user's shard, and that shard's primary is its owner. Leave
-    `is_routed` unset in requests: the worker then passes the call on to the owner. With it set, a worker answers only for
-    the shards that it owns, and otherwise fails with NotPrimary.
+    """Runs tasks, and keeps threads and secrets. Served by shard workers. A task is stored in its user's shard, and that
+    shard's primary is its owner. Leave `is_routed` unset in requests: the worker then passes the call on to the owner.
+    With it set, a worker answers only for the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
     found. A credential requires `is_routed`. A stateless instance has no permissions of its own, so it must send one.
@@ -563,9 +563,9 @@ def add_TaskServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class TaskService:
-    """Served by shard workers. A task is stored in its user's shard, and that shard's primary is its owner. Leave
-    `is_routed` unset in requests: the worker then passes the call on to the owner. With it set, a worker answers only for
-    the shards that it owns, and otherwise fails with NotPrimary.
+    """Runs tasks, and keeps threads and secrets. Served by shard workers. A task is stored in its user's shard, and that
+    shard's primary is its owner. Leave `is_routed` unset in requests: the worker then passes the call on to the owner.
+    With it set, a worker answers only for the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
     found. A credential requires `is_routed`. A stateless instance has no permissions of its own, so it must send one.

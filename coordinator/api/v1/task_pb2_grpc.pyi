@@ -27,9 +27,9 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class TaskServiceStub:
-    """Served by shard workers. A task is stored in its user's shard, and that shard's primary is its owner. Leave
-    `is_routed` unset in requests: the worker then passes the call on to the owner. With it set, a worker answers only for
-    the shards that it owns, and otherwise fails with NotPrimary.
+    """Runs tasks, and keeps threads and secrets. Served by shard workers. A task is stored in its user's shard, and that
+    shard's primary is its owner. Leave `is_routed` unset in requests: the worker then passes the call on to the owner.
+    With it set, a worker answers only for the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
     found. A credential requires `is_routed`. A stateless instance has no permissions of its own, so it must send one.
@@ -108,9 +108,9 @@ class TaskServiceStub:
 
 @_typing.type_check_only
 class TaskServiceAsyncStub(TaskServiceStub):
-    """Served by shard workers. A task is stored in its user's shard, and that shard's primary is its owner. Leave
-    `is_routed` unset in requests: the worker then passes the call on to the owner. With it set, a worker answers only for
-    the shards that it owns, and otherwise fails with NotPrimary.
+    """Runs tasks, and keeps threads and secrets. Served by shard workers. A task is stored in its user's shard, and that
+    shard's primary is its owner. Leave `is_routed` unset in requests: the worker then passes the call on to the owner.
+    With it set, a worker answers only for the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
     found. A credential requires `is_routed`. A stateless instance has no permissions of its own, so it must send one.
@@ -185,9 +185,9 @@ class TaskServiceAsyncStub(TaskServiceStub):
     """Makes a loop's schedules on this worker follow their job, and counts them. Idempotent."""
 
 class TaskServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by shard workers. A task is stored in its user's shard, and that shard's primary is its owner. Leave
-    `is_routed` unset in requests: the worker then passes the call on to the owner. With it set, a worker answers only for
-    the shards that it owns, and otherwise fails with NotPrimary.
+    """Runs tasks, and keeps threads and secrets. Served by shard workers. A task is stored in its user's shard, and that
+    shard's primary is its owner. Leave `is_routed` unset in requests: the worker then passes the call on to the owner.
+    With it set, a worker answers only for the shards that it owns, and otherwise fails with NotPrimary.
 
     A request with a `credential` has only that credential's authority. A task outside its scope is reported as not
     found. A credential requires `is_routed`. A stateless instance has no permissions of its own, so it must send one.

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class TokenServiceStub:
-    """Served by every master. Reads are linearizable, so a revoked token never reappears.
+    """Manages the gateway's tokens. Served by every master. Reads are linearizable, so a revoked token never reappears.
     """
 
     def __init__(self, channel):
@@ -58,7 +58,7 @@ class TokenServiceStub:
 
 
 class TokenServiceServicer:
-    """Served by every master. Reads are linearizable, so a revoked token never reappears.
+    """Manages the gateway's tokens. Served by every master. Reads are linearizable, so a revoked token never reappears.
     """
 
     def CreateToken(self, request, context):
@@ -121,7 +121,7 @@ def add_TokenServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class TokenService:
-    """Served by every master. Reads are linearizable, so a revoked token never reappears.
+    """Manages the gateway's tokens. Served by every master. Reads are linearizable, so a revoked token never reappears.
     """
 
     @staticmethod

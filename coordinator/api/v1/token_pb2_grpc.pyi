@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class TokenServiceStub:
-    """Served by every master. Reads are linearizable, so a revoked token never reappears."""
+    """Manages the gateway's tokens. Served by every master. Reads are linearizable, so a revoked token never reappears."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -44,7 +44,7 @@ class TokenServiceStub:
 
 @_typing.type_check_only
 class TokenServiceAsyncStub(TokenServiceStub):
-    """Served by every master. Reads are linearizable, so a revoked token never reappears."""
+    """Manages the gateway's tokens. Served by every master. Reads are linearizable, so a revoked token never reappears."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     CreateToken: _aio.UnaryUnaryMultiCallable[_token_pb2.CreateTokenRequest, _token_pb2.CreateTokenResponse]  # type: ignore[assignment]
@@ -57,7 +57,7 @@ class TokenServiceAsyncStub(TokenServiceStub):
     """Returns tokens with their hashes, for servers that verify them."""
 
 class TokenServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by every master. Reads are linearizable, so a revoked token never reappears."""
+    """Manages the gateway's tokens. Served by every master. Reads are linearizable, so a revoked token never reappears."""
 
     @_abc_1.abstractmethod
     def CreateToken(

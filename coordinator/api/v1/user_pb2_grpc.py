@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class UserServiceStub:
-    """Served by workers. No call is forwarded, and all can be repeated.
+    """Exports, suspends and erases users. Served by workers. No call is forwarded, and all can be repeated.
     """
 
     def __init__(self, channel):
@@ -68,7 +68,7 @@ class UserServiceStub:
 
 
 class UserServiceServicer:
-    """Served by workers. No call is forwarded, and all can be repeated.
+    """Exports, suspends and erases users. Served by workers. No call is forwarded, and all can be repeated.
     """
 
     def EraseUser(self, request, context):
@@ -155,7 +155,7 @@ def add_UserServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class UserService:
-    """Served by workers. No call is forwarded, and all can be repeated.
+    """Exports, suspends and erases users. Served by workers. No call is forwarded, and all can be repeated.
     """
 
     @staticmethod

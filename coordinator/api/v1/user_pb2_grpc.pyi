@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class UserServiceStub:
-    """Served by workers. No call is forwarded, and all can be repeated."""
+    """Exports, suspends and erases users. Served by workers. No call is forwarded, and all can be repeated."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -48,7 +48,7 @@ class UserServiceStub:
 
 @_typing.type_check_only
 class UserServiceAsyncStub(UserServiceStub):
-    """Served by workers. No call is forwarded, and all can be repeated."""
+    """Exports, suspends and erases users. Served by workers. No call is forwarded, and all can be repeated."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     EraseUser: _aio.UnaryUnaryMultiCallable[_user_pb2.EraseUserRequest, _user_pb2.EraseUserResponse]  # type: ignore[assignment]
@@ -65,7 +65,7 @@ class UserServiceAsyncStub(UserServiceStub):
     """Ends a suspension. Call the user's primary."""
 
 class UserServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by workers. No call is forwarded, and all can be repeated."""
+    """Exports, suspends and erases users. Served by workers. No call is forwarded, and all can be repeated."""
 
     @_abc_1.abstractmethod
     def EraseUser(
