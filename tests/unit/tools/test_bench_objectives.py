@@ -94,31 +94,43 @@ def test_nothing_is_published_until_the_first_run_has_all_its_parts() -> None:
 def test_both_runs_decide_the_verdicts_and_the_other_records_stay() -> None:
     page = page_of(*WHOLE, *HALVED)
     for text in (page, front_page_of(*WHOLE, *HALVED)):
-        assert text.count("| Met |") == 10
-        assert "| 100 instances | Met | 50 instances | Met |" in text
-        assert "from `tools/bench objectives` at commit bbbbbbbb on 2027-02-02" in text
+        assert text.count("| Met: ") == 10
+        assert "**We missed 0 of the 5 objectives, and 0 with half the CPU time.**\n" in text
+        assert "| Met: 100 instances ran tasks | Met: 50 instances ran tasks |" in text
+        assert "from `tools/bench objectives` at commit bbbbbbbb.\nThey were measured on 2027-02-02" in text
     assert "p99, ms | **900** | **900** |" in page
-    assert "then cost, % | **2.5** | **2.5** |" in page
+    assert "in that minute, % | **2.5** | **2.5** |" in page
     assert page.endswith(page_of().partition("### Large fleets")[2])
 
 
 def test_a_second_run_that_is_missing_is_not_shown() -> None:
-    assert front_page_of(*WHOLE).count("| Met | **No result** | **Not shown** |") == 5
+    page = front_page_of(*WHOLE)
+    assert page.count("| Met: ") == page.count("| **Not shown**: **No result** |\n") == 5
+    assert '"Not shown" means that' in page
 
 
 def test_fifty_instances_are_too_few_for_the_whole_machine() -> None:
-    assert "| 50 instances | **Not shown** |" in front_page_of(*run_of(is_halved=False, instances=50))
+    assert "| **Not shown**: 50 instances ran tasks, but" in front_page_of(*run_of(is_halved=False, instances=50))
 
 
 def test_a_miss_of_the_second_run_gives_its_reason() -> None:
     late = result("not_in_time_percent", 4, load="other", during="settled")
     halved = run_of(is_halved=True, instances=50, extra={"compute": [late]})
-    assert "| Met | 65 % | **Missed** | Up to **4** % of the requests" in front_page_of(*WHOLE, *halved)
+    page = front_page_of(*WHOLE, *halved)
+    assert "| Met: the pools were 65 % busy | **Missed**: the pools were 65 % busy, but **4** % of the worst" in page
+    assert "We missed 0 of the 5 objectives, and 1 with half the CPU time." in page
+
+
+def test_a_fleet_that_does_not_recover_is_a_miss_with_that_reason() -> None:
+    """No failed request would explain it."""
+    stuck = result("not_completed", 1, phase="restart")
+    page = front_page_of(*run_of(is_halved=False, instances=100, extra={"fleet": [stuck]}))
+    assert "**Missed**: 100 instances ran tasks, but the fleet did not recover in time from the restarts" in page
 
 
 def test_every_commit_of_a_resumed_run_is_named() -> None:
     last = replace(WHOLE[-1], origin=replace(ORIGIN, commit="c" * 40))
-    assert "at commit bbbbbbbb and commit cccccccc on" in front_page_of(*WHOLE[:-1], last)
+    assert "at commits bbbbbbbb and cccccccc." in front_page_of(*WHOLE[:-1], last)
 
 
 def test_repeats_and_lowered_loads_are_named_with_what_was_discarded() -> None:
@@ -127,17 +139,18 @@ def test_repeats_and_lowered_loads_are_named_with_what_was_discarded() -> None:
         delay("10", 700, "discarded_p0_ms"),
         result("discarded_lost", 2, scenario="10"),
         result("speed_changed", 1, scenario="5"),
+        result("speed_changed", 1, scenario="flood"),
+        result("speed_changed", 1, scenario="flood"),
         result("speed_changed", 0, scenario="2"),
         result("lowered_multiple", 7, scenario="haproxy-fresh"),
     ]
     page = page_of(*run_of(is_halved=False, instances=100, extra={"overload": adjustments}))
-    assert "| 300 ms | Met |" in page
-    assert [line.partition(": ")[2] for line in page.splitlines() if "--parts overload`" in line] == [
-        "`10` was repeated, because the host's speed changed",
-        "`5` counts, although the host's speed changed",
-        "`haproxy-fresh` ran at 7x, because the clients' core was too busy",
-        "the discarded attempts had 2 failed requests",
-        "critical work's p99 was up to 700 ms in the discarded attempts",
+    assert "| Met: 300 ms in the worst scenario |" in page
+    assert [line for line in page.splitlines() if line.startswith("- ") and "`overload`" in line] == [
+        "- These count, although the host's speed changed during them: `overload` (`5`, `flood` 2 times).",
+        "- These were repeated, because the host's speed changed: `overload` (`10`).",
+        "- These ran at a lower load, because the clients' core was too busy: `overload` (`haproxy-fresh` at 7x).",
+        "- In the discarded attempts of `overload`, 2 requests failed and critical work's p99 was up to 700 ms.",
     ]
 
 

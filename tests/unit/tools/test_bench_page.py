@@ -27,6 +27,7 @@ from tools.benchmarks.records import (
 )
 from tools.benchmarks.result import OURS, Result
 from tools.benchmarks.scaling.rise import RISES
+from tools.dev.blocks import MissingBlock
 from tools.dev.environment import ROOT
 
 ORIGIN = Origin(commit="a" * 40, date="2027-01-01", python="3.11.2", cpu="Some CPU", cores=2)
@@ -53,6 +54,11 @@ def rows_of(page: str) -> Iterator[dict[str, str]]:
             yield from (dict(zip(headings, row, strict=True)) for row in rows)
 
 
+def result_of(page: str, objective: str) -> str:
+    [row] = [row for row in rows_of(page) if row.get("Objective", "").startswith(f"[{objective}]")]
+    return row["Result"]
+
+
 def committed_results() -> list[Result]:
     return [result for record in records.load(ROOT) for result in record.results]
 
@@ -65,7 +71,7 @@ def test_the_committed_page_and_charts_show_the_committed_records() -> None:
 
 
 @pytest.mark.parametrize("late_percent", [None, 0, 2])
-def test_a_cell_has_one_number_and_an_objective_one_short_condition(late_percent: float | None) -> None:
+def test_a_cell_has_one_number_unless_it_describes_an_objective(late_percent: float | None) -> None:
     """Check the committed records, both as they are and with a result for every rise."""
     results = committed_results()
     if late_percent is not None:
@@ -77,10 +83,12 @@ def test_a_cell_has_one_number_and_an_objective_one_short_condition(late_percent
     assert len(rows) > 50
     for row in rows:
         assert " / " not in " ".join([*row.keys(), *row.values()]), row
-        assert len(row.get("Condition", "").split()) <= 12, row
-        # The label, the target and the condition describe a result, and may need several numbers for that.
+        if "Objective" in row:
+            assert all(len(text.split()) <= 24 for text in row.values()), row
+            continue
+        # The label and the target describe a result, and may need several numbers for that.
         _, *headings = row
-        for heading in set(headings) - {"Target", "Condition"}:
+        for heading in set(headings) - {"Target"}:
             assert len(NUMBER.findall(row[heading])) <= 1, row
 
 
@@ -136,7 +144,7 @@ def test_a_lesser_overload_has_a_row_only_if_something_went_wrong(
 
 
 def test_a_readme_without_a_place_for_the_objectives_is_refused() -> None:
-    with pytest.raises(RecordError, match="no place for the objectives"):
+    with pytest.raises(MissingBlock, match="no place for the objectives"):
         render_front_page([], "# Some project\n")
 
 
@@ -204,21 +212,27 @@ WITH_CRITICAL_WORK = [name for name in SCENARIOS if name not in ("burst", "short
 
 
 @pytest.mark.parametrize(
-    ("delays_ms", "cells", "met_count"),
+    ("delays_ms", "result", "met_count"),
     [
-        (dict.fromkeys(WITH_CRITICAL_WORK, 400), "400 ms | Met", 23),
-        ({**dict.fromkeys(WITH_CRITICAL_WORK, 400), "nginx-retry": 501}, "**501** ms | **Missed**", 22),
-        ({**dict.fromkeys(WITH_CRITICAL_WORK, 400), "ordinary-port": 900}, "400 ms | Met", 23),
-        ({"5": 400}, "400 ms | **Not shown**", 1),
+        (dict.fromkeys(WITH_CRITICAL_WORK, 400), "Met: 400 ms in the worst scenario", 23),
+        (
+            {**dict.fromkeys(WITH_CRITICAL_WORK, 400), "nginx-retry": 501},
+            "**Missed**: within the target in 22 of 23 scenarios, but the worst took **501** ms",
+            22,
+        ),
+        ({**dict.fromkeys(WITH_CRITICAL_WORK, 400), "ordinary-port": 900}, "Met: 400 ms in the worst scenario", 23),
+        ({"5": 400}, "**Not shown**: 400 ms in the worst scenario, but only 1 of the scenarios ran", 1),
     ],
 )
-def test_the_response_time_must_hold_in_every_scenario(delays_ms: dict[str, float], cells: str, met_count: int) -> None:
+def test_the_response_time_must_hold_in_every_scenario(
+    delays_ms: dict[str, float], result: str, met_count: int
+) -> None:
     results = [
         Result("overload", OURS, "p0_ms", delay_ms, "", {"topology": "one-worker", "scenario": name, "of": "p99"})
         for name, delay_ms in delays_ms.items()
     ]
     page = page_of(*results)
-    assert f"for critical work | {cells} |" in page
+    assert result_of(page, "Response time") == result
     assert f"met its target in {met_count} of 23 scenarios" in page
 
 
@@ -233,21 +247,31 @@ def counters_with(*, ran_twice: int) -> list[Result]:
 
 
 @pytest.mark.parametrize(
-    ("requests", "bad", "counters", "cells"),
+    ("requests", "bad", "counters", "beginning", "ending"),
     [
-        (30_000, 3, counters_with(ran_twice=0), "| 99.99 % | Met |"),
-        (30_000, 4, counters_with(ran_twice=0), "| **99.9867** % | **Missed** |"),
-        (30_000, 0, counters_with(ran_twice=1), "| 100 % | **Missed** |"),
-        (30_000, 0, [], "| 100 % | **Not shown** |"),
-        (2_000, 0, counters_with(ran_twice=0), "| 100 % | **Not shown** |"),
+        (30_000, 3, counters_with(ran_twice=0), "Met: 99.99 % of 30,000 requests", "answered in time"),
+        (30_000, 4, counters_with(ran_twice=0), "**Missed**: **99.9867** %", "but **4** failed or were late"),
+        (30_000, 0, counters_with(ran_twice=1), "**Missed**: 100 %", "but **1** ran twice or were not stored"),
+        (30_000, 0, [], "**Not shown**: 100 %", "but the run ended before it checked what was stored"),
+        (2_000, 0, counters_with(ran_twice=0), "**Not shown**: 100 %", "but the objective needs 30,000"),
     ],
 )
 def test_only_a_whole_run_meets_the_objective_of_availability(
-    requests: int, bad: int, counters: list[Result], cells: str
+    requests: int, bad: int, counters: list[Result], beginning: str, ending: str
 ) -> None:
     counted = availability_of("haproxy", requests=requests, bad_requests=bad)
     not_counted = availability_of("nginx", requests=30_000, bad_requests=100)
-    assert cells in page_of(*counted, *not_counted, *counters)
+    result = result_of(page_of(*counted, *not_counted, *counters), "Availability")
+    assert result.startswith(beginning)
+    assert result.endswith(ending)
+
+
+def test_one_bad_request_of_our_client_misses_the_objective_of_availability() -> None:
+    """The percentage alone would hide the reason."""
+    page = page_of(*availability_of("client", requests=30_000, bad_requests=1), *counters_with(ran_twice=0))
+    result = result_of(page, "Availability")
+    assert result.startswith("**Missed**: 99.9967 %")
+    assert result.endswith("but **1** of our client's failed or were late, where none may")
 
 
 @pytest.mark.parametrize(("caller", "proxy"), [("nginx", "nginx"), ("traefik-stream", "Traefik")])
@@ -255,7 +279,7 @@ def test_the_failures_that_the_objective_of_availability_does_not_count_have_a_r
     counted = availability_of("haproxy", requests=30_000, bad_requests=0)
     not_counted = availability_of(caller, requests=3_000, bad_requests=3)
     page = page_of(*counted, *not_counted)
-    assert "| Only with our client or HAProxy" in page
+    assert "| Only requests from our client or through HAProxy" in page
     assert f"| HTTP through {proxy} | 3,000 | **3** | **99.9** |" in page
 
 
@@ -280,23 +304,39 @@ def rise_of(load: str, *, latency_s: float = 30, percent: float = 72, late_perce
 @pytest.mark.parametrize(
     ("compute", "latency", "utilization"),
     [
-        (rise_of("compute", latency_s=45, percent=63), "45 s | Met", "63 % | Met"),
-        (rise_of("compute", latency_s=61, percent=52), "**61** s | **Missed**", "**52** % | **Missed**"),
-        (rise_of("compute", percent=81), "30 s | Met", "**81** % | **Missed**"),
+        (
+            rise_of("compute", latency_s=45, percent=63),
+            "Met: enough instances served within 45 s",
+            "Met: the pools were 63 to 72 % busy",
+        ),
+        (
+            rise_of("compute", latency_s=61, percent=52),
+            "**Missed**: within the target for 1 of 2 loads, but the worst took **61** s",
+            "**Missed**: the pools were **52** to 72 % busy, but that puts 1 of 4 outside the target",
+        ),
+        (
+            rise_of("compute", percent=81),
+            "Met: enough instances served within 30 s",
+            "**Missed**: the pools were 72 to **81** % busy, but that puts 1 of 4 outside the target",
+        ),
         (
             rise_of("compute", late_percent=2),
-            "30 s | Met",
-            "72 % | **Missed** | Up to **2** % of the requests were refused or late",
+            "Met: enough instances served within 30 s",
+            "**Missed**: the pools were 72 % busy, but **2** % of the worst pool's requests were refused or late",
         ),
-        ([], "**No result** | **Not shown**", "72 % | **Not shown**"),
+        (
+            [],
+            "**Not shown**: **No result**",
+            "**Not shown**: the pools were 72 % busy, but the load `compute` did not run",
+        ),
     ],
 )
 def test_the_worst_load_decides_the_objectives_of_autoscaling(
     compute: list[Result], latency: str, utilization: str
 ) -> None:
     page = page_of(*rise_of("chat-4"), *rise_of("chat"), *rise_of("chat-10"), *compute)
-    assert f"| Under 60 s | {latency} |" in page
-    assert f"| 60 to 80 % | {utilization} |" in page
+    assert result_of(page, "Autoscaling latency") == latency
+    assert result_of(page, "Utilization") == utilization
 
 
 def test_the_chart_has_a_point_for_each_result() -> None:
@@ -309,10 +349,18 @@ def test_the_chart_has_a_point_for_each_result() -> None:
 @pytest.mark.parametrize(
     ("working", "failed_by_phase", "cells"),
     [
-        (100, {"steady": 0, "kills": 0, "restart": 0, "starved machine": 50}, "| 100 instances | Met |"),
-        (100, {"steady": 0, "kills": 1, "restart": 0}, "| 100 instances | **Missed** | **1** of the requests failed"),
-        (99, {"steady": 0, "kills": 0, "restart": 0}, "| 99 instances | **Not shown** |"),
-        (100, {"steady": 0}, "100+ instances | **No result** | **Not shown** |"),
+        (100, {"steady": 0, "kills": 0, "restart": 0, "starved machine": 50}, "| Met: 100 instances ran tasks |"),
+        (
+            100,
+            {"steady": 0, "kills": 1, "restart": 0},
+            "| **Missed**: 100 instances ran tasks, but **1** of the requests failed |",
+        ),
+        (
+            99,
+            {"steady": 0, "kills": 0, "restart": 0},
+            "| **Not shown**: 99 instances ran tasks, but the objective needs 100 |",
+        ),
+        (100, {"steady": 0}, "kills and restarts | **Not shown**: **No result** |"),
     ],
 )
 def test_a_hundred_instances_must_all_work_and_lose_no_request(

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Callable, Mapping
+
 from tools.benchmarks.host.speed import DISCARDED
 from tools.benchmarks.page.selection import Selection
-from tools.benchmarks.page.tables import cell
+from tools.benchmarks.page.tables import cell, join_words
 from tools.benchmarks.records import Record
 from tools.benchmarks.result import OURS, Result
 
@@ -23,38 +26,74 @@ def find_problems(record: Record) -> list[str]:
     return problems
 
 
-def find_adjustments(record: Record) -> list[str]:
-    """Name the scenarios that were repeated or ran at a lower load, and those whose host's speed changed even so."""
-    notes = []
-    for result in record.results:
-        name = _name_scenario(result)
-        if result.metric == f"{DISCARDED}host_spin_ms" and result.params["when"] == "before":
-            notes.append(f"{name} was repeated, because the host's speed changed")
-        elif result.metric == "speed_changed" and result.value:
-            notes.append(f"{name} counts, although the host's speed changed")
-        elif result.metric == "lowered_multiple":
-            notes.append(f"{name} ran at {result.value:g}x, because the clients' core was too busy")
-    return notes + _describe_discarded(Selection(record.results))
+def find_adjustments(records: Mapping[str, Record]) -> list[str]:
+    """Name the scenarios that were repeated or ran at a lower load, and those whose host's speed changed even so.
+
+    There is one note for each of the three, and one for each record's discarded attempts.
+
+    Args:
+        records: Each under the name by which the notes refer to it.
+    """
+    scenarios = {
+        "These count, although the host's speed changed during them": _list_scenarios(records, _has_changed_speed),
+        "These were repeated, because the host's speed changed": _list_scenarios(records, _is_repeat),
+        "These ran at a lower load, because the clients' core was too busy": _list_scenarios(records, _is_lowered),
+    }
+    notes = [f"{heading}: {names}." for heading, names in scenarios.items() if names]
+    for name, record in records.items():
+        facts = _describe_discarded(Selection(record.results))
+        if facts:
+            notes.append(f"In the discarded attempts of `{name}`, {join_words(facts)}.")
+    return notes
+
+
+def _has_changed_speed(result: Result) -> bool:
+    return result.metric == "speed_changed" and bool(result.value)
+
+
+def _is_repeat(result: Result) -> bool:
+    return result.metric == f"{DISCARDED}host_spin_ms" and result.params["when"] == "before"
+
+
+def _is_lowered(result: Result) -> bool:
+    return result.metric == "lowered_multiple"
+
+
+def _list_scenarios(records: Mapping[str, Record], is_wanted: Callable[[Result], bool]) -> str:
+    """List the records that have a wanted result, each with the scenarios of those results."""
+    entries = []
+    for name, record in records.items():
+        counts = Counter(_name_scenario(result) for result in record.results if is_wanted(result))
+        scenarios = [each if count == 1 else f"{each} {count} times" for each, count in counts.items()]
+        if scenarios == [f"`{name}`"]:  # The part has one scenario, of its own name.
+            entries.append(f"`{name}`")
+        elif scenarios:
+            entries.append(f"`{name}` ({', '.join(scenarios)})")
+    return join_words(entries)
 
 
 def _name_scenario(result: Result) -> str:
     names = [f"`{result.params[each]}`" for each in SCENARIO_PARAMS if each in result.params]
     name = names[0] if names else "the search for the capacity"
-    return name if result.system == OURS else f"{name} of {result.system}"
+    if result.system != OURS:
+        name += f" of {result.system}"
+    if _is_lowered(result):
+        name += f" at {result.value:g}x"
+    return name
 
 
 def _describe_discarded(results: Selection) -> list[str]:
     """Keep a repeat from hiding a bad result."""
-    notes = []
+    facts = []
     counts = [count for metric in LOSS_METRICS for count in results.values(DISCARDED + metric)]
     if counts:
-        notes.append(f"the discarded attempts had {cell(sum(counts))} failed requests")
+        facts.append(f"{cell(sum(counts))} requests failed")
     delay_ms = results.highest(f"{DISCARDED}p0_ms", of="p99")
     if delay_ms is not None:
-        notes.append(f"critical work's p99 was up to {cell(delay_ms)} ms in the discarded attempts")
+        facts.append(f"critical work's p99 was up to {cell(delay_ms)} ms")
     percents = results.values(f"{DISCARDED}settled_utilization_percent")
     late_percents = results.values(f"{DISCARDED}not_in_time_percent", during="settled")
     for percent, late_percent in zip(percents, late_percents, strict=True):
-        notes.append(f"a discarded pool was {cell(percent)} % busy, with {cell(late_percent)} % refused or late")
+        facts.append(f"a pool was {cell(percent)} % busy with {cell(late_percent)} % of its requests refused or late")
     latencies_s = results.values(f"{DISCARDED}enough_instances_s")
-    return notes + [f"a discarded pool had enough instances after {cell(each)} s" for each in latencies_s]
+    return facts + [f"a pool had enough instances after {cell(each)} s" for each in latencies_s]

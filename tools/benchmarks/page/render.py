@@ -13,11 +13,11 @@ from tools.benchmarks.page.failures import failures
 from tools.benchmarks.page.notes import find_adjustments, find_problems
 from tools.benchmarks.page.objectives import objectives
 from tools.benchmarks.page.selection import Selection
-from tools.benchmarks.records import FRONT_PAGE, OBJECTIVES, PAGE, RATIOS_CHART, SCALING_CHART, Record, RecordError
+from tools.benchmarks.page.tables import join_words
+from tools.benchmarks.records import OBJECTIVES, PAGE, RATIOS_CHART, SCALING_CHART, Record
+from tools.dev.blocks import replace_block
 
 TEMPLATE = Path(__file__).with_name("README.md.template")
-OBJECTIVES_START = "<!-- tools/generate writes the objectives from tools/benchmarks/recorded/. -->\n"
-OBJECTIVES_END = "<!-- End of the objectives. -->\n"
 RUNS_TEMPLATE = Path(__file__).with_name("runs.md.template")
 
 
@@ -54,11 +54,12 @@ def render_benchmarks(records: Sequence[Record]) -> dict[Path, str]:
 
 
 def render_front_page(records: Sequence[Record], text: str) -> str:
-    """Return the project's README, given its present text, with the objectives replaced. Raises RecordError."""
-    before, _, rest = text.partition(OBJECTIVES_START)
-    _, end, after = rest.partition(OBJECTIVES_END)
-    if not end:
-        raise RecordError(f"{FRONT_PAGE} has no place for the objectives; add:\n{OBJECTIVES_START}{OBJECTIVES_END}")
+    """Return the project's README, given its present text, with the objectives replaced.
+
+    Raises:
+        RecordError: The records overlap.
+        MissingBlock: The README has no place for the objectives.
+    """
     whole, halved = _find_runs(records)
     if whole.has_all_parts:
         origin = _describe_runs_origin(whole, halved)
@@ -67,8 +68,7 @@ def render_front_page(records: Sequence[Record], text: str) -> str:
         others = _without_objectives(records)
         origin = _describe_origin(others)
         table = objectives(_select_all(others), page=PAGE.as_posix())
-    # Without the empty lines, some renderers would join the table and the comments.
-    return f"{before}{OBJECTIVES_START}{origin}\n\n{table}\n\n{OBJECTIVES_END}{after}"
+    return replace_block(text, f"{table}\n\n{origin}", name="the objectives", source="tools/benchmarks/recorded/")
 
 
 def _show_objectives(records: Sequence[Record]) -> str:
@@ -106,10 +106,14 @@ def _describe_origin(records: Sequence[Record], *, source: str = "one run of") -
     if not records:
         return "No run has been recorded."
     origins = [each.origin for each in records]
-    dates = " and ".join(sorted({each.date for each in origins}))
+    dates = join_words(sorted({each.date for each in origins}))
     machines = " and ".join(sorted({f"{each.cores} cores ({each.cpu}) and Python {each.python}" for each in origins}))
-    commits = " and ".join(dict.fromkeys(f"commit {each.commit:.8}" for each in origins))
-    return f"The results are from {source} {commits} on {dates}, on one machine with {machines}."
+    commits = list(dict.fromkeys(f"{each.commit:.8}" for each in origins))
+    noun = "commit" if len(commits) == 1 else "commits"
+    return (
+        f"The results are from {source} {noun} {join_words(commits)}.\n"
+        f"They were measured on {dates}, on one machine with {machines}."
+    )
 
 
 def _list_commands(records: Sequence[Record]) -> str:
@@ -119,5 +123,5 @@ def _list_commands(records: Sequence[Record]) -> str:
     missing = benchmarks().keys() - {OBJECTIVES} - {each.name for each in records}
     problems += [f"- `tools/bench {name}`: **Not run**" for name in sorted(missing)]
     summary = "\n".join(problems) or "Each of them ran to its end."
-    adjustments = "\n".join(f"- `{each.command}`: {note}" for each in records for note in find_adjustments(each))
+    adjustments = "\n".join(f"- {note}" for note in find_adjustments({each.command: each for each in records}))
     return f"The commands were {commands}.\n\n{summary}\n\n{adjustments}".rstrip()

@@ -2,54 +2,76 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from tools.benchmarks.objectives.plan import Run
 from tools.benchmarks.page import overload, targets
 from tools.benchmarks.page.figures import Figure
 from tools.benchmarks.page.notes import find_adjustments, find_problems
-from tools.benchmarks.page.objectives import LATENCY_LOADS, OBJECTIVES, UTILIZATION_LOADS, Verdict, findings
+from tools.benchmarks.page.objectives import LATENCY_LOADS, OBJECTIVES, UTILIZATION_LOADS, Finding, Verdict, findings
 from tools.benchmarks.page.scaling import LOAD_LABELS, fleet_total
 from tools.benchmarks.page.selection import Selection, percent, ratio
 from tools.benchmarks.page.tables import ZERO, Target, cell, table
 
 SECTION = "the-two-runs"
+WHOLE_TITLE = "With all the CPU time"
+HALVED_TITLE = "With half the CPU time"
 BUSY_BAD_PERCENT = Target(high=1)
 """Our own aim. The specification has none."""
 
 
 def verdicts(whole: Run, halved: Run, *, page: str = "") -> str:
-    """Return the table of objectives. `page` is the path to the page of benchmarks, for a table shown elsewhere."""
+    """Return a summary and the table. `page` is the path to the page of benchmarks, for a table shown elsewhere."""
     firsts = findings(Selection(whole.results()))
     seconds = findings(Selection(halved.results()), is_halved=True)
     rows = []
     for objective, first, second in zip(OBJECTIVES, firsts, seconds, strict=True):
-        # The condition of a miss gives its reason.
-        only_second_missed = second.verdict is Verdict.MISSED and first.verdict is not Verdict.MISSED
-        condition = second.condition if only_second_missed else first.condition
         link = f"[{objective.name}]({page}#{SECTION})"
-        rows.append([link, objective.target, first.result, first.verdict, second.result, second.verdict, condition])
-    headings = ["Objective", "Target", "Result", "Verdict", "With half the CPU time", "Verdict with half", "Condition"]
-    return table(headings, rows)
+        rows.append([link, objective.target, objective.test, first.describe(), second.describe()])
+    headings = ["Objective", "Target", "Test", "Result", HALVED_TITLE]
+    return f"{_summarize(firsts, seconds)}\n\n{table(headings, rows)}"
+
+
+def _summarize(firsts: Sequence[Finding], seconds: Sequence[Finding]) -> str:
+    whole = Counter(each.verdict for each in firsts)
+    halved = Counter(each.verdict for each in seconds)
+    summary = (
+        f"**We missed {whole[Verdict.MISSED]} of the {len(OBJECTIVES)} objectives, "
+        f"and {halved[Verdict.MISSED]} with half the CPU time.**"
+    )
+    if whole[Verdict.NOT_SHOWN] or halved[Verdict.NOT_SHOWN]:
+        summary += ' "Not shown" means that a run was too small to meet the objective.'
+    return summary
 
 
 def details(runs: Sequence[Run]) -> str:
     """Return what lies behind the verdicts, with columns for each run."""
-    notes = [
-        f"- `{record.command}`: {note}"
-        for run in runs
-        for record in run.records.values()
-        for note in (*find_problems(record), *find_adjustments(record))
-    ]
-    summary = "\n".join(notes) or "No part failed, and no scenario was repeated or ran at a lower load."
-    return "\n\n".join([_figure_table(runs), _scenario_table(runs), summary])
+    notes = [_list_notes(run) for run in runs if run.records]
+    return "\n\n".join([_figure_table(runs), _scenario_table(runs), *notes])
+
+
+def _list_notes(run: Run) -> str:
+    problems = [f"`{part}`: {problem}" for part, record in run.records.items() for problem in find_problems(record)]
+    notes = [*problems, *find_adjustments(run.records)]
+    if not notes:
+        return f"{_title(run)}, no part failed, and no scenario was repeated or ran at a lower load."
+    items = "\n".join(f"- {note}" for note in notes)
+    return f"{_title(run)}, by [part](methods.md#the-objectives) and scenario:\n\n{items}"
+
+
+def _title(run: Run) -> str:
+    return HALVED_TITLE if run.is_halved else WHOLE_TITLE
 
 
 def describe_run(run: Run) -> str:
     """Return what `tools/bench objectives` prints at its end."""
     found = findings(Selection(run.results()), is_halved=run.is_halved)
-    rows = [[objective.name, objective.target, *finding] for objective, finding in zip(OBJECTIVES, found, strict=True)]
-    parts = [details([run]), table(["Objective", "Target", "Result", "Verdict", "Condition"], rows)]
+    rows = [
+        [objective.name, objective.target, objective.test, finding.describe()]
+        for objective, finding in zip(OBJECTIVES, found, strict=True)
+    ]
+    parts = [details([run]), table(["Objective", "Target", "Test", "Result"], rows)]
     if run.unfinished():
         parts.append(f"These parts have not run to their end: {', '.join(run.unfinished())}.")
     return "\n\n".join(parts)
@@ -60,14 +82,13 @@ def _figure_table(runs: Sequence[Run]) -> str:
     for figures in zip(*map(_figures, runs), strict=True):
         values = [cell(each.value, each.target) for each in figures]
         rows.append([figures[0].label, *values, str(figures[0].target)])
-    columns = ["With half the CPU time" if run.is_halved else "The machine as it is" for run in runs]
-    return table(["Measure", *columns, "Target"], rows)
+    return table(["Measure", *map(_title, runs), "Target"], rows)
 
 
 def _figures(run: Run) -> Iterator[Figure]:
     results = Selection(run.results())
-    yield Figure("Requests a second among the instances", results.benchmark("fleet").value("requests_per_s"))
-    yield Figure("Failed requests among the instances", fleet_total(results, "failed_requests"), ZERO)
+    yield Figure("Requests a second to the large fleet", results.benchmark("fleet").value("requests_per_s"))
+    yield Figure("Failed requests in the large fleet", fleet_total(results, "failed_requests"), ZERO)
 
     worker = overload.one_worker(results)
     yield Figure("The capacity of one worker on one core, turns a second", worker.value("capacity_per_s"))
@@ -77,17 +98,18 @@ def _figures(run: Run) -> Iterator[Figure]:
     yield Figure(label, ordinary_ms, targets.CRITICAL_MS)
 
     faults = results.benchmark("availability")
-    yield Figure("Requests a second through the faults", faults.value("requests_per_s"))
-    yield Figure("Their number", faults.total("requests"))
-    yield Figure("Those that failed or were late", faults.total("bad_requests"), ZERO)
-    yield Figure("Outside the verdict: how busy a nearly full machine was, %", faults.value("busy_machine_percent"))
+    yield Figure("Requests a second during the injected faults", faults.value("requests_per_s"))
+    yield Figure("Requests during those faults", faults.total("requests"))
+    yield Figure("Failed or late requests during those faults", faults.total("bad_requests"), ZERO)
+    label = "Outside the verdict: the machine's CPU use when a worker was killed under heavy load, %"
+    yield Figure(label, faults.value("busy_machine_percent"))
     bad_percent = percent(ratio(faults.value("busy_bad_requests"), faults.value("busy_requests")))
-    yield Figure("That minute's requests that a killed worker then cost, %", bad_percent, BUSY_BAD_PERCENT)
+    yield Figure("Outside the verdict: failed or late requests in that minute, %", bad_percent, BUSY_BAD_PERCENT)
 
     pools = results.benchmark("scaling")
     for load in LATENCY_LOADS:
         latency_s = pools.value("enough_instances_s", load=load)
-        yield Figure(f"{LOAD_LABELS[load]}: until enough serve, s", latency_s, targets.NEW_CAPACITY_S)
+        yield Figure(f"{LOAD_LABELS[load]}: until enough instances serve, s", latency_s, targets.NEW_CAPACITY_S)
     for load in UTILIZATION_LOADS:
         utilization_percent = pools.value("settled_utilization_percent", load=load)
         yield Figure(f"{LOAD_LABELS[load]}: utilization, %", utilization_percent, targets.UTILIZATION_PERCENT)
@@ -106,7 +128,7 @@ def _figures(run: Run) -> Iterator[Figure]:
 def _scenario_table(runs: Sequence[Run]) -> str:
     headings = ["Load"]
     for run in runs:
-        suffix = ", with half" if run.is_halved else ""
+        suffix = ", with half the CPU time" if run.is_halved else ""
         headings += [f"Critical work, p99, ms{suffix}", f"Served in time, as a share of the capacity{suffix}"]
     workers = [overload.one_worker(Selection(run.results())) for run in runs]
     rows = []

@@ -12,10 +12,10 @@ from tools.benchmarks.page.selection import Selection, add, difference, maximum
 from tools.benchmarks.page.tables import ANY, NO_RESULT, ZERO, Target, cell, table
 
 LOAD_LABELS = {
-    "chat-4": "Chat for 4 instances",
-    "chat": "Chat for 4.5",
-    "chat-10": "Chat for 10 of half the size",
-    "compute": "Tasks that compute, for 4.5",
+    "chat-4": "Chat that needs 4 instances",
+    "chat": "Chat that needs 4.5 instances",
+    "chat-10": "Chat that needs 10 half-size instances",
+    "compute": "Computation that needs 4.5 instances",
 }
 JUDGED_PHASES = ("steady", "kills", "restart")
 """Requests are expected to fail in the other phases of `fleet`, which take the CPU time away."""
@@ -65,7 +65,7 @@ def rises(run: Selection) -> str:
 
     rows = [
         row("Instances needed, as measured", "instances_needed"),
-        row("Until enough serve, s", "enough_instances_s", target=targets.NEW_CAPACITY_S),
+        row("Until enough instances serve, s", "enough_instances_s", target=targets.NEW_CAPACITY_S),
         row("Refused or late in the first two minutes, %", "not_in_time_percent", during="rise"),
         row("Refused or late in the cooldown, %", "not_in_time_percent", during="steady state"),
         row("Refused or late after it, %", "not_in_time_percent", target=targets.NOT_IN_TIME_PERCENT, during="settled"),
