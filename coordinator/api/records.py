@@ -1326,7 +1326,7 @@ class GetStatusResponse(Record, proto="cluster.GetStatusResponse"):
     gateways: Mapping[str, GatewayStatus] = field(default_factory=dict)
     """By worker id, the gateway processes of the connected workers."""
     problem_details: Sequence[StatusProblem] = field(default_factory=list)
-    """The problems as records, except for those that may name a user. A master of release 0.1.0 sends none."""
+    """The problems as records, except for those that may name a user. A master of release 0.2.0 sends none."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False, eq=False)

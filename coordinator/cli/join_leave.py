@@ -198,7 +198,7 @@ def leave(session: Session, node: str, *, directory: Path | None, timeout_s: flo
         return
     if process is not None:
         session.say(f"{'stopped' if stop_process(process) else 'killed'} process {process.pid}")
-    _wait_deregistered(session, cluster, node, record=view.node if view else None)
+    _wait_deregistered(session, cluster, node)
 
 
 def _check_drain(client: ClusterClient, node: str) -> int:
@@ -379,7 +379,7 @@ def wait_drained(client: ClusterClient, node: str, timeout_s: float, force: bool
     return f"{summary}; {remaining}" if force and (remaining := drain.left_behind()) else summary
 
 
-def _wait_deregistered(session: Session, config: ClusterConfig, node: str, *, record: records.Node | None) -> None:
+def _wait_deregistered(session: Session, config: ClusterConfig, node: str) -> None:
     client = session.client(ClusterClient)
 
     def pending() -> str | None:
@@ -397,7 +397,7 @@ def _wait_deregistered(session: Session, config: ClusterConfig, node: str, *, re
         return
     cluster_id = client.status().cluster_id
     try:
-        _deregister_from_consul(config, node, cluster_id=cluster_id, record=record)
+        _deregister_from_consul(config, node, cluster_id=cluster_id)
     except (LocalError, ConfigError) as error:
         # The worker has left all the same. Its entry fails its check, and so expires.
         session.say(f"{node} is deregistered from the masters; Consul may list it for another hour: {error}")
@@ -405,13 +405,12 @@ def _wait_deregistered(session: Session, config: ClusterConfig, node: str, *, re
         session.say(f"{node} is deregistered from the masters and Consul")
 
 
-def _deregister_from_consul(config: ClusterConfig, node: str, *, cluster_id: str, record: records.Node | None) -> None:
+def _deregister_from_consul(config: ClusterConfig, node: str, *, cluster_id: str) -> None:
     """Remove the entry of a worker that has crashed, or has stopped in maintenance mode. Raises LocalError."""
     access = load_access(config.discovery.consul, os.environ)
-    members = {node: record} if record else {}
 
     def is_own(entry: Entry) -> bool:
-        return entry.daemon_id == node and entry.belongs_to(cluster_id, members)
+        return entry.daemon_id == node and entry.cluster_id == cluster_id
 
     services: Any = consul_get(access, "/v1/agent/services")
     local_entries = [entry for entry in map(parse_service, services.values()) if is_own(entry)]

@@ -253,7 +253,7 @@ class LeaderDriver:
         last: frozenset[str] | None = None
         is_first = True
         while True:
-            view = self._discovery.healthy(service, self._master.raft.state.nodes)
+            view = self._discovery.healthy(service)
             healthy = view.ids if view.known else None
             if is_first or healthy != last:
                 is_first, last = False, healthy

@@ -35,7 +35,6 @@ import logging
 import os
 import random
 import re
-from collections.abc import Mapping
 from typing import Any
 
 from consul import Check
@@ -45,9 +44,8 @@ from coordinator.common.config.settings import ClusterConfig, ConsulSettings, Ma
 from coordinator.common.discovery import consul_entries
 from coordinator.common.discovery.consul_access import load_access
 from coordinator.common.discovery.consul_client import ConsulClient
-from coordinator.common.discovery.consul_entries import LAYER_CHECK_PREFIX, Entry, parse_health, parse_service
+from coordinator.common.discovery.consul_entries import LAYER_CHECK_PREFIX, Entry, parse_health
 from coordinator.common.discovery.interface import (
-    Addressed,
     ConsulState,
     HealthySet,
     LayerCheck,
@@ -180,22 +178,21 @@ class ConsulDiscovery:
         self._desired = registration
         self._has_changed.set()
 
-    def healthy(self, service: str, members: Mapping[str, Addressed]) -> HealthySet:
+    def healthy(self, service: str) -> HealthySet:
         """Return this cluster's instances whose membership checks pass. The first call starts watching the service."""
         self._watch(service)
         view = self._trusted_view(service)
         if view is None:
             return HealthySet(known=False, refusal=self._failing.get(service, ""))
-        own = (entry for entry in view if entry.belongs_to(self._cluster_id, members))
+        own = (entry for entry in view if entry.cluster_id == self._cluster_id)
         return HealthySet(known=True, ids=frozenset(entry.daemon_id for entry in own if entry.is_passing))
 
-    def clusters_with_same_name(self, masters: Mapping[str, Addressed]) -> tuple[OtherCluster, ...]:
+    def clusters_with_same_name(self) -> tuple[OtherCluster, ...]:
         """Return the other running clusters that have this one's name; none while health is unknown."""
         return consul_entries.clusters_with_same_name(
             self._trusted_view(self._settings.coordinator_service) or (),
             cluster_id=self._cluster_id,
             cluster_name=self._cluster_name,
-            masters=masters,
         )
 
     def _trusted_view(self, service: str) -> tuple[Entry, ...] | None:
@@ -244,8 +241,7 @@ class ConsulDiscovery:
         service_id = self._service_id(desired)
         host, _, port = desired.grpc_address.rpartition(":")
         address, tags, meta = host.strip("[]"), list(desired.tags), self._meta(desired)
-        legacy_id = f"{self._cluster_name}-{desired.id}"  # As in version 0.1.0, so it may be another cluster's.
-        services = await client.agent.services(filter_expr=f'ID == "{service_id}" or ID == "{legacy_id}"')
+        services = await client.agent.services(filter_expr=f'ID == "{service_id}"')
         actual = services.get(service_id)
         actual_checks = await _read_checks(client, service_id)
         check_ids = set(actual_checks)
@@ -278,29 +274,13 @@ class ConsulDiscovery:
         for check_id in check_ids - desired_ids:
             if check_id.startswith((MEMBERSHIP_CHECK_PREFIX, LAYER_CHECK_PREFIX)):
                 await client.agent.check.deregister(check_id)
-        legacy = services.get(legacy_id)
-        if legacy is not None and parse_service(legacy).belongs_to(self._cluster_id, {desired.id: desired}):
-            await self._replace_entry(client, old_id=legacy_id, new_id=service_id)
         # The query costs Consul a pass over all instances, so only a daemon that has moved repeats it.
         own_check = actual_checks.get(MEMBERSHIP_CHECK_PREFIX + service_id)
         if own_check and self._has_stale_entries is not False:
             await self._remove_stale_entries(client, desired, own_node=own_check["Node"])
 
-    async def _replace_entry(self, client: ConsulClient, *, old_id: str, new_id: str) -> None:
-        """Remove the entry that this daemon had at this agent under version 0.1.0, and keep its maintenance mode."""
-        old_checks = await _read_checks(client, old_id)
-        maintenance = old_checks.get(SERVICE_MAINTENANCE_PREFIX + old_id)
-        if maintenance is not None:
-            await client.agent.service.maintenance(new_id, "true", reason=maintenance["Notes"])
-            self.is_in_maintenance = True
-        await client.agent.service.deregister(old_id)
-        logger.info("replaced the Consul entry %s, which has no cluster id, with %s", old_id, new_id)
-
     async def _remove_stale_entries(self, client: ConsulClient, registration: Registration, *, own_node: str) -> None:
-        """Remove this daemon's failing entries on other nodes from the catalog.
-
-        Entries of version 0.1.0 are left to expire: on another node, the same address may be another machine's.
-        """
+        """Remove this daemon's failing entries on other nodes from the catalog."""
         service_id = self._service_id(registration)
         _, results = await client.health.service(registration.service, filter_expr=f'Service.ID == "{service_id}"')
         elsewhere = [entry for entry in parse_health(results) if entry.node != own_node]

@@ -2,10 +2,7 @@
 
 An entry carries its cluster's id, in the service id and in the metadata. The name never shows that an entry is ours.
 
-There are not always two ids to compare: a new worker has none yet, and version 0.1.0 wrote none. An entry is then ours
-only if we know that daemon to be at the entry's address.
-
-The name is still published, because the daemons of 0.1.0 select entries by it.
+A new worker has no cluster id yet. It takes a master for its own only at the address that its configuration gives.
 """
 
 from __future__ import annotations
@@ -14,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from coordinator.common.discovery.interface import Addressed, MasterAddress, OtherCluster
+from coordinator.common.discovery.interface import MasterAddress, OtherCluster
 
 LEADER_TAG = "leader"
 LAYER_CHECK_PREFIX = "layer:"
@@ -45,13 +42,6 @@ class Entry:
         """Whether this is a healthy master with the leader's tag. A killed leader keeps the tag."""
         return self.is_passing and LEADER_TAG in self.tags
 
-    def belongs_to(self, cluster_id: str, members: Mapping[str, Addressed]) -> bool:
-        """Return whether this entry is of the given cluster, whose known daemons are `members`, by id."""
-        if self.cluster_id and cluster_id:
-            return self.cluster_id == cluster_id
-        member = members.get(self.daemon_id)
-        return member is not None and member.grpc_address == self.grpc_address
-
 
 def parse_service(service: Mapping[str, Any], *, node: str = "", is_passing: bool = False) -> Entry:
     """Parse one of an agent's services."""
@@ -76,7 +66,7 @@ def parse_health(results: Iterable[Mapping[str, Any]]) -> tuple[Entry, ...]:
         checks = [each for each in result["Checks"] if not each.get("CheckID", "").startswith(LAYER_CHECK_PREFIX)]
         is_passing = all(check["Status"] == "passing" for check in checks)
         entry = parse_service(result["Service"], node=result["Node"]["Node"], is_passing=is_passing)
-        if entry.daemon_id and entry.grpc_address:
+        if entry.daemon_id and entry.cluster_id and entry.grpc_address:
             entries.append(entry)
     return tuple(entries)
 
@@ -97,19 +87,22 @@ def masters_to_try(
         verifies_masters: Whether the worker connects only to masters that its CA has signed.
     """
     ranked = sorted(entries, key=lambda entry: (not entry.is_passing, not entry.is_leader, entry.daemon_id))
-    members = {master.id: master for master in configured}
-    own = [entry for entry in ranked if entry.belongs_to(cluster_id, members)]
+    if cluster_id:
+        own = [entry for entry in ranked if entry.cluster_id == cluster_id]
+    else:
+        addresses = {master.id: master.grpc_address for master in configured}
+        own = [entry for entry in ranked if addresses.get(entry.daemon_id) == entry.grpc_address]
     found: dict[str, MasterAddress] = {}
     for entry in own:
         found.setdefault(entry.daemon_id, MasterAddress(entry.daemon_id, entry.grpc_address, is_leader=entry.is_leader))
     for master in configured:
         found.setdefault(master.id, master)
-    if not verifies_masters:
+    if cluster_id or not verifies_masters:
         return tuple(found.values())
 
-    # Every master may have moved since the configuration was written. So try last the entries that no id rules out,
-    # and let the TLS handshake decide. The name only saves attempts that would fail.
-    undecided = [entry for entry in ranked if entry not in own and not (cluster_id and entry.cluster_id)]
+    # Every master may have moved since the configuration was written. So a new worker tries the other entries last,
+    # and lets the TLS handshake decide. The name only saves attempts that would fail.
+    undecided = [entry for entry in ranked if entry not in own]
     if own:
         # A restored copy of a cluster has the same CA, so prefer what the configured addresses have shown.
         own_cluster_ids = {entry.cluster_id for entry in own}
@@ -121,13 +114,15 @@ def masters_to_try(
 
 
 def clusters_with_same_name(
-    entries: Iterable[Entry], *, cluster_id: str, cluster_name: str, masters: Mapping[str, Addressed]
+    entries: Iterable[Entry], *, cluster_id: str, cluster_name: str
 ) -> tuple[OtherCluster, ...]:
     """Return the other clusters that have this name and a healthy master among `entries`."""
+    if not cluster_id:  # A master that has not learned the id would report its own cluster.
+        return ()
     addresses_by_cluster: dict[str, set[str]] = {}
     for entry in entries:
         # A cluster that was restored or created anew leaves failing entries with its earlier id, until they expire.
-        if entry.is_passing and entry.cluster_name == cluster_name and not entry.belongs_to(cluster_id, masters):
+        if entry.is_passing and entry.cluster_name == cluster_name and entry.cluster_id != cluster_id:
             addresses_by_cluster.setdefault(entry.cluster_id, set()).add(entry.grpc_address)
     return tuple(
         OtherCluster(id=other_id, name=cluster_name, master_addresses=tuple(sorted(addresses)))

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from coordinator.common.config.settings import ClusterConfig, MasterSettings
-from coordinator.common.discovery.interface import Addressed, HealthySet, MasterAddress, OtherCluster, Registration
+from coordinator.common.discovery.interface import HealthySet, MasterAddress, OtherCluster, Registration
 
 
 class EmbeddedDiscovery:
@@ -36,10 +34,10 @@ class EmbeddedDiscovery:
     async def register(self, registration: Registration) -> None:
         """Do nothing: the leader learns of workers through their sessions."""
 
-    def healthy(self, service: str, members: Mapping[str, Addressed]) -> HealthySet:
+    def healthy(self, service: str) -> HealthySet:
         """Report health as unknown."""
         return HealthySet(known=False)
 
-    def clusters_with_same_name(self, masters: Mapping[str, Addressed]) -> tuple[OtherCluster, ...]:
+    def clusters_with_same_name(self) -> tuple[OtherCluster, ...]:
         """Return none, because this backend is not shared with other clusters."""
         return ()

@@ -2,20 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
 from coordinator.common.config.settings import ClusterConfig
 
 ConsulState = Literal["connecting", "connected", "unreachable", "token rejected", "request rejected"]
-
-
-class Addressed(Protocol):
-    """Any record of a daemon that has its address."""
-
-    @property
-    def grpc_address(self) -> str: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +66,6 @@ class OtherCluster:
     """Another cluster that uses the same discovery backend."""
 
     id: str
-    """Empty if its masters run version 0.1.0, which publishes none."""
     name: str
     master_addresses: tuple[str, ...]
 
@@ -116,10 +107,10 @@ class Discovery(Protocol):
         """Publish or update this daemon's registration, and maintain it until `stop`."""
         ...
 
-    def healthy(self, service: str, members: Mapping[str, Addressed]) -> HealthySet:
-        """Return the cached set of this cluster's healthy instances of a service. `members` are its daemons, by id."""
+    def healthy(self, service: str) -> HealthySet:
+        """Return the cached set of this cluster's healthy instances of a service."""
         ...
 
-    def clusters_with_same_name(self, masters: Mapping[str, Addressed]) -> tuple[OtherCluster, ...]:
-        """Return the other running clusters that have this one's name. `masters` are this cluster's, by id."""
+    def clusters_with_same_name(self) -> tuple[OtherCluster, ...]:
+        """Return the other running clusters that have this one's name."""
         ...

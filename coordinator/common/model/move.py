@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from coordinator.common.model.clock import UNSET_MS, WallMs
 
 MERGE_REASON_V1 = "preparing to merge with shard"
-"""Cluster version 1 marks a move that prepares a merge only by this opening of its reason. Do not reword it."""
+"""Marks a move that prepares a merge, if it was stored at cluster version 1. Do not reword it."""
 
 
 class MoveKind(enum.Enum):

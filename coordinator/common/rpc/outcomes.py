@@ -59,7 +59,7 @@ class CallOutcome:
 def _as_definite(error: CoordinatorError) -> CoordinatorError:
     if not isinstance(error, IndefiniteError):
         return error
-    # Callers retry Expired, also those of older releases to which a daemon passes it on.
+    # Callers retry Expired.
     return Expired(str(error)) if may_retry(error) else DefiniteError(str(error))
 
 

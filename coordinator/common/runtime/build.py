@@ -51,7 +51,7 @@ def _read(path: str) -> bytes:
 
 @cache
 def build_version() -> str:
-    """Return the version with the build id, such as "0.1.0+5d41402a".
+    """Return the version with the build id, such as "1.2.0+5d41402a".
 
     The first call reads the files. A daemon makes it when it starts, before an upgrade can replace them.
     """

@@ -86,7 +86,7 @@ def start_move(draft: Draft, command: command_pb2.StartMove) -> None:
         reason=command.reason,
         cause=draft.cause,
         started_ms=draft.time_ms,
-        prepares_merge=command.prepares_merge and draft.cluster_version >= 2,  # An older master would not store it.
+        prepares_merge=command.prepares_merge and draft.cluster_version >= 2,  # Logs of version 1 replay without it.
     )
     draft.next_move_id += 1
     draft.created_ids.append(move.id)

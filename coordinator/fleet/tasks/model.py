@@ -7,15 +7,12 @@ import json
 import re
 import secrets
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.common.model.errors import InvalidRequest, TaskNotFound, UnknownTask
 from coordinator.common.model.keys import JOURNAL_PREFIX, SYSTEM_PREFIX, key_hash
 from coordinator.fleet.tasks.notices import EXPIRED_TEXT, FAILED_TEXT, QUOTA_TOO_SMALL, QUOTA_TOO_SMALL_TEXT
-
-if TYPE_CHECKING:
-    from coordinator.api import records
 
 Priority: TypeAlias = catalog_pb2.TaskPriority.ValueType
 
@@ -133,12 +130,6 @@ def parse_on_busy(name: str) -> catalog_pb2.OnBusy.ValueType:
 def state_name(state: task_pb2.TaskState.ValueType) -> str:
     """Return a state's display name, such as "waiting"."""
     return task_pb2.TaskState.Name(state).removeprefix("TASK_STATE_").lower()
-
-
-def has_waiting_cause(task: records.TaskInfo) -> bool:
-    """Return whether a task waits for a cause that its followers are told of without asking."""
-    is_from_0_1_0 = not task.waiting_summary  # That release sends only the sentence.
-    return "; cause: " in task.waiting_reason if is_from_0_1_0 else bool(task.waiting_cause)
 
 
 def user_error(task: task_pb2.Task | task_pb2.TaskInfo) -> tuple[str, str]:

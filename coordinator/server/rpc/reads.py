@@ -81,8 +81,7 @@ class ClusterReads:
         raft = self._master.raft
         control = self._parts.driver.control
         discovery = self._master.config.discovery
-        view = self._parts.discovery.healthy(discovery.consul.worker_service, state.nodes)
-        own_masters = {master.id: master for master in self._master.config.masters}
+        view = self._parts.discovery.healthy(discovery.consul.worker_service)
         refusals: tuple[str | WorkerProblem, ...] = ()
         connected: frozenset[str] | None = None
         shard_health: list[cluster_pb2.ShardHealth] = []
@@ -110,7 +109,7 @@ class ClusterReads:
             uses_discovery=discovery.backend == "consul",
             healthy=view.ids if view.known else None,
             discovery_refusal=view.refusal,
-            clusters_with_same_name=self._parts.discovery.clusters_with_same_name(own_masters),
+            clusters_with_same_name=self._parts.discovery.clusters_with_same_name(),
             connected=connected,
             refusals=refusals,
             foreign_worker_problems=control.foreign_worker_problems() if control is not None else (),

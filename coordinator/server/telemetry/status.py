@@ -703,9 +703,8 @@ def _discovery_problems(inputs: StatusInputs) -> list[str]:
 
 
 def _describe_name_clash(other: OtherCluster) -> str:
-    identity = f"id {other.id}" if other.id else "version 0.1.0"
     return (
-        f"another cluster in Consul is also named {other.name!r} ({identity}, masters at "
+        f"another cluster in Consul is also named {other.name!r} (id {other.id}, masters at "
         f"{', '.join(other.master_addresses)}), so Consul's DNS and UI mix the two; give one of them its own "
         "coordinator_service and worker_service in [discovery.consul], and restart its daemons"
     )

@@ -30,7 +30,6 @@ from coordinator.fleet.tasks.cli.options import arguments_option
 from coordinator.fleet.tasks.cli.tasks import NOTICE_AFTER_S
 from coordinator.fleet.tasks.client import TaskHandle, TasksClient
 from coordinator.fleet.tasks.history import Retraction
-from coordinator.fleet.tasks.model import has_waiting_cause
 
 POLL_S = 0.2
 """After this long without output, look whether the turn waits for a signal."""
@@ -238,7 +237,7 @@ class _TurnWatcher:
             if sent.isdisjoint(wait.signals):
                 questions += [_Question(task.id, task.name, each, wait.until_unix_ms) for each in wait.signals]
             task_ids += [each for each in (task.taker_id, *wait.children) if each and each not in task_ids]
-            is_explained = wait.signals or wait.children or has_waiting_cause(task)
+            is_explained = wait.signals or wait.children or task.waiting_cause
             if task.waiting_reason and not is_explained and time.monotonic() > self._notice_s:
                 self._notice_s = float("inf")
                 self._printer.note(f"task {task.id} is waiting: {task.waiting_reason}")

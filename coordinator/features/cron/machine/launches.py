@@ -100,7 +100,7 @@ def _check_overlap(draft: Draft, job: CronJob) -> str:
             RefusalReason.PRECONDITION,
             f'job {job.id} was not triggered (overlap = "{job.spec.overlap.name.lower()}"): {result.reason}; '
             "try again later, or use --force",
-            is_busy=draft.cluster_version >= 2,  # The result is replicated, and an older master would not store this.
+            is_busy=draft.cluster_version >= 2,  # The result is stored, and logs of version 1 replay without this.
         )
     return result.reason or "waiting for a free worker slot"
 

@@ -42,7 +42,7 @@ def _update_instances(draft: Draft, command: UpdateInstances) -> None:
         raise Refused(RefusalReason.INVALID, f"every instance needs a phase and the pool {pool.name}")
     if pool.revision != get_pool(draft, pool.name).revision:
         raise Refused(RefusalReason.STALE, f"pool {pool.name} has changed since revision {pool.revision}")
-    if draft.cluster_version < 2:  # An older master would not store it.
+    if draft.cluster_version < 2:  # Logs of version 1 replay without it.
         pool = replace(pool, failed_instance_id="")
     MANAGED_POOLS.put(draft, replace(pool, revision=pool.revision + 1))
     for row in command.instances:
@@ -72,7 +72,7 @@ def _put_instance(draft: Draft, instance: Instance) -> None:
 
 
 def _store_instance(draft: Draft, instance: Instance) -> None:
-    if draft.cluster_version < 2:  # An older master would not store the code.
+    if draft.cluster_version < 2:  # Logs of version 1 replay without the code.
         instance = replace(instance, reason_code=Reason.UNSPECIFIED)
     MANAGED_INSTANCES.put(draft, instance)
 

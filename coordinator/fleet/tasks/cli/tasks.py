@@ -27,7 +27,7 @@ from coordinator.fleet.tasks.cli.options import (
 )
 from coordinator.fleet.tasks.client import TaskHandle, TaskOptions, TasksClient
 from coordinator.fleet.tasks.history import Overview, Retraction
-from coordinator.fleet.tasks.model import FINAL_STATES, ON_BUSY, STATES, has_waiting_cause, state_name
+from coordinator.fleet.tasks.model import FINAL_STATES, ON_BUSY, STATES, state_name
 from coordinator.fleet.tasks.router import check_complete, task_result
 from coordinator.fleet.tasks.waits import parse_value
 
@@ -169,7 +169,7 @@ def _show_result(session: Session, handle: TaskHandle, timeout_s: float, follow:
 def _explain_wait(handle: TaskHandle) -> None:
     with suppress(CoordinatorError):
         task = handle.get(load=False)
-        if task.waiting_reason and not has_waiting_cause(task):  # Causes are shown elsewhere.
+        if task.waiting_reason and not task.waiting_cause:  # Causes are shown elsewhere.
             echo(f"task {handle.id} is waiting: {task.waiting_reason}", err=True)
 
 

@@ -23,13 +23,6 @@ class ConfigFile:
         self._reload_command = reload_command
         self._loaded: str | None = None
 
-    def read(self) -> str:
-        """Return the file's text, or "" if it cannot be read."""
-        try:
-            return self._path.read_text(errors="replace")
-        except OSError:
-            return ""
-
     def update(self, text: str) -> bool:
         """Replace the file atomically and reload the proxy. Return False if it has already loaded this text.
 

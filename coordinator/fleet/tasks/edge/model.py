@@ -62,8 +62,6 @@ class Edge:
     """The DNS name that the proxy verifies in every gateway's certificate."""
     trusted_proxies: tuple[str, ...] = ()
     """The networks of the load balancers or CDNs in front, in CIDR notation."""
-    old_relays: tuple[str, ...] = ()
-    """Abstract sockets to which an HAProxy process with the configuration of 0.1.0 may still send requests."""
 
     @property
     def backends_use_tls(self) -> bool:

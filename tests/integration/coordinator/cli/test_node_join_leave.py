@@ -329,7 +329,7 @@ def test_join_and_leave_update_the_consul_registration(
 
 @pytest.mark.full
 def test_leave_keeps_the_entries_of_other_clusters(tmp_path: Path, agent: ConsulAgent, worker: LocalWorker) -> None:
-    """Two other clusters with the same name have a worker with the same id at the agent. One runs version 0.1.0."""
+    """Another cluster with the same name has a worker with the same id at the agent."""
     discovery = DiscoverySettings("consul", ConsulSettings(address=agent.address, check_interval_s=1.0))
     with Cluster(tmp_path / "cluster", masters=1, workers=2, discovery=discovery, change=swift) as cluster:
         cluster.start()
@@ -340,10 +340,9 @@ def test_leave_keeps_the_entries_of_other_clusters(tmp_path: Path, agent: Consul
         name = cluster.config.name
         register = [agent.command[0], "services", "register", f"-http-addr={agent.address}", "-name=worker-agent"]
         register += [f"-meta=cluster={name}", "-meta=id=w9", "-meta=grpc_address=10.0.0.9:7301"]
-        subprocess.run([*register, f"-id={name}-w9"], check=True)
         subprocess.run([*register, "-id=w9-other", "-meta=cluster_id=other"], check=True)
 
         left = tool("node-leave", *options)
         assert "deregistered from the masters and Consul" in left.stdout, left.stderr
         services: Any = agent.get("/v1/agent/services")
-        assert {service_id for service_id in services if "w9" in service_id} == {f"{name}-w9", "w9-other"}
+        assert {service_id for service_id in services if "w9" in service_id} == {"w9-other"}

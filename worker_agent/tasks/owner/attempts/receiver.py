@@ -52,7 +52,6 @@ class Receiver:
         """End an attempt that its instance does not hold. It counts as lost, unless its assignment never arrived."""
         task = attempt.task
         has_reported_start = task.started_unix_ms >= task.attempts[-1].started_unix_ms
-        # An instance of version 0.1.0 does not say whether it had accepted the attempt.
         if was_accepted or attempt.received_write or has_reported_start:
             self._leases.lose(attempt, "no longer holds it")
         else:

@@ -25,11 +25,8 @@ from coordinator.fleet.tasks.client import TasksClient
 from coordinator.fleet.tasks.edge.config_file import ConfigFile, ReloadFailed
 from coordinator.fleet.tasks.edge.model import Edge, describe_left_out, select_backends, select_entrances
 from coordinator.fleet.tasks.edge.render import RENDERERS
-from coordinator.fleet.tasks.edge.render.haproxy import find_old_relays
 
 POLL_S = 1.0
-OLD_RELAYS_S = 600.0
-"""How long `watch` keeps the relays of a configuration of 0.1.0 that it has replaced."""
 NO_GATEWAYS = "no gateway is available; start a worker with --app"
 
 
@@ -125,13 +122,9 @@ def watch(session: Session, proxy: str, file: Path, reload: str, **options: Unpa
       clusterctl lb watch traefik --file agents.yml
     """
     edge, config_file = _configure(session, proxy, options), ConfigFile(file, reload)
-    edge = replace(edge, old_relays=find_old_relays(config_file.read()))
-    old_relays_end_s = time.monotonic() + OLD_RELAYS_S
     last_warning = ""
     with suppress(KeyboardInterrupt):
         while True:
-            if time.monotonic() > old_relays_end_s:
-                edge = replace(edge, old_relays=())
             try:
                 catalog = _read_catalog(session)
                 edge = replace(edge, backends=select_backends(catalog), entrances=select_entrances(catalog))

@@ -17,7 +17,6 @@ neither: it counts a connection only once it has the headers, and remembers no r
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterable
 from dataclasses import replace
 
@@ -374,17 +373,7 @@ def _relays(edge: Edge) -> list[str]:
             f"use-server {backend.id} if {{ so_id {number} }}",
             f"server {backend.id} {backend.address} init-addr libc,none",
         ]
-    lines += [f"bind {address}" for address in edge.old_relays]
     return lines or [f"bind {_socket_address(0)}  # No gateway is available, and HAProxy wants a socket."]
-
-
-def find_old_relays(config: str) -> tuple[str, ...]:
-    """Return the abstract sockets to which an HAProxy configuration of 0.1.0 sends requests.
-
-    After a reload, the old process still serves its open connections through them. If the new one did not take them
-    over, those requests would fail, or go to whoever else had taken them.
-    """
-    return tuple(re.findall(r"^ +server \S+ (abns@agents-[0-9a-f]+-\d+) ", config, re.MULTILINE))
 
 
 def _socket_address(name: int | str) -> str:

@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import shutil
 import urllib.request
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from coordinator.common.config.settings import ConsulSettings
 from coordinator.common.discovery.consul import ConsulDiscovery
-from coordinator.common.discovery.consul_access import ConsulAccess
-from coordinator.common.discovery.consul_client import ConsulClient
-from coordinator.common.discovery.interface import HealthySet, LayerCheck, MasterAddress, Registration
+from coordinator.common.discovery.interface import LayerCheck, MasterAddress
 from coordinator.local.consul_agent import ConsulAgent
 from coordinator.local.ports import free_ports
 from tests.support.servers.consul import (
@@ -54,7 +51,7 @@ async def test_registration_shows_with_metadata_and_check(agent: ConsulAgent) ->
     """A worker is in the catalog with its address, tags, metadata and a passing check of its /health."""
     async with health_server() as http_address, discovery_at(agent) as discovery:
         await discovery.register(worker(http_address))
-        await eventually("healthy", lambda: "w1" in discovery.healthy("worker-agent", {}).ids)
+        await eventually("healthy", lambda: "w1" in discovery.healthy("worker-agent").ids)
         (entry,) = await asked(agent, "/v1/catalog/service/worker-agent")
         assert (entry["ServiceID"], entry["ServiceAddress"], entry["ServicePort"]) == ("w1-c1", "127.0.0.1", 7301)
         assert entry["ServiceTags"] == ["zone-a"]
@@ -85,7 +82,7 @@ async def test_only_the_operator_ends_maintenance_mode(agent: ConsulAgent, servi
     async with health_server() as http_address:
         async with discovery_at(agent) as discovery:
             await discovery.register(dataclasses.replace(worker(http_address), layers=(LayerCheck("tcp", ""),)))
-            await eventually("healthy", lambda: "w1" in discovery.healthy("worker-agent", {}).ids)
+            await eventually("healthy", lambda: "w1" in discovery.healthy("worker-agent").ids)
             await asyncio.to_thread(set_maintenance, agent, is_on=True, service_id=service_id)
         async with discovery_at(agent) as discovery:
             await discovery.register(dataclasses.replace(worker(http_address), tags=("zone-b",)))
@@ -101,10 +98,10 @@ async def test_clean_stop_deregisters_the_service(agent: ConsulAgent) -> None:
     async with health_server() as http_address, discovery_at(agent) as watcher:
         async with discovery_at(agent) as discovery:
             await discovery.register(worker(http_address))
-            await eventually("healthy", lambda: "w1" in watcher.healthy("worker-agent", {}).ids)
+            await eventually("healthy", lambda: "w1" in watcher.healthy("worker-agent").ids)
         assert await asked(agent, "/v1/agent/services") == {}
-        await eventually("gone", lambda: watcher.healthy("worker-agent", {}).ids == frozenset())
-        assert watcher.healthy("worker-agent", {}).known
+        await eventually("gone", lambda: watcher.healthy("worker-agent").ids == frozenset())
+        assert watcher.healthy("worker-agent").known
 
 
 @pytest.mark.full
@@ -112,11 +109,11 @@ async def test_killed_daemon_becomes_critical(agent: ConsulAgent) -> None:
     """A killed daemon stays registered, becomes critical, and leaves the healthy set."""
     async with discovery_at(agent) as discovery, health_process() as (process, http_address):
         await discovery.register(worker(http_address))
-        await eventually("healthy", lambda: "w1" in discovery.healthy("worker-agent", {}).ids)
+        await eventually("healthy", lambda: "w1" in discovery.healthy("worker-agent").ids)
         process.kill()
         await process.wait()
-        await eventually("critical", lambda: discovery.healthy("worker-agent", {}).ids == frozenset())
-        assert discovery.healthy("worker-agent", {}).known
+        await eventually("critical", lambda: discovery.healthy("worker-agent").ids == frozenset())
+        assert discovery.healthy("worker-agent").known
         (check,) = await asked(agent, "/v1/health/state/critical")
         assert check["ServiceID"] == "w1-c1"
 
@@ -161,7 +158,7 @@ async def test_change_of_tags_keeps_the_check_passing(agent: ConsulAgent) -> Non
     """Changing only the tags never makes a daemon critical."""
     async with health_server() as http_address, discovery_at(agent) as discovery:
         await discovery.register(master("m1", http_address, "follower"))
-        await eventually("healthy", lambda: "m1" in discovery.healthy("coordinator", {}).ids)
+        await eventually("healthy", lambda: "m1" in discovery.healthy("coordinator").ids)
         for role in ("leader", "follower", "leader"):
             await discovery.register(master("m1", http_address, role))
 
@@ -183,8 +180,8 @@ async def test_services_of_other_clusters_are_ignored(agent: ConsulAgent) -> Non
     ):
         await one.register(worker(http_address, "w1"))
         await two.register(worker(http_address, "w2"))
-        await eventually("one", lambda: one.healthy("worker-agent", {}).ids == {"w1"})
-        await eventually("two", lambda: two.healthy("worker-agent", {}).ids == {"w2"})
+        await eventually("one", lambda: one.healthy("worker-agent").ids == {"w1"})
+        await eventually("two", lambda: two.healthy("worker-agent").ids == {"w2"})
 
 
 @pytest.mark.full
@@ -192,64 +189,10 @@ async def test_a_daemon_registers_once_it_knows_its_cluster(agent: ConsulAgent) 
     """Until then it publishes nothing, although it is connected."""
     async with health_server() as http_address, discovery_at(agent, cluster_id="") as discovery:
         await discovery.register(worker(http_address))
-        await eventually("connected", lambda: discovery.healthy("worker-agent", {}).known)
+        await eventually("connected", lambda: discovery.healthy("worker-agent").known)
         assert await asked(agent, "/v1/agent/services") == {}
         discovery.set_cluster_id("c1")
-        await eventually("healthy", lambda: discovery.healthy("worker-agent", {}).ids == {"w1"})
-
-
-@contextlib.asynccontextmanager
-async def legacy_entry(agent: ConsulAgent, daemon: Registration) -> AsyncIterator[str]:
-    """Register a daemon of a cluster named "test" as version 0.1.0 does. Yield the service id."""
-    service_id = f"test-{daemon.id}"
-    meta = {"id": daemon.id, "cluster": "test", "grpc_address": daemon.grpc_address}
-    check = {"HTTP": f"http://{daemon.http_address}/health", "Interval": "1s"}
-    client = ConsulClient(ConsulAccess(agent.address))
-    async with contextlib.AsyncExitStack() as stack:
-        stack.push_async_callback(client.close)
-        await client.agent.service.register(daemon.service, service_id=service_id, meta=meta, check=check)
-        stack.push_async_callback(client.agent.service.deregister, service_id)
-        yield service_id
-
-
-@pytest.mark.full
-async def test_a_worker_of_0_1_0_is_healthy_only_for_the_cluster_that_knows_its_address(agent: ConsulAgent) -> None:
-    """Its entry has no cluster id, so it must not admit another cluster's worker with the same id."""
-    async with health_server() as http_address, discovery_at(agent) as discovery:
-        old = worker(http_address)
-        async with legacy_entry(agent, old):
-            await eventually("healthy", lambda: discovery.healthy("worker-agent", {"w1": old}).ids == {"w1"})
-            elsewhere = dataclasses.replace(old, grpc_address="127.0.0.1:7302")
-            assert discovery.healthy("worker-agent", {"w1": elsewhere}) == HealthySet(known=True)
-
-
-@pytest.mark.full
-async def test_an_upgraded_daemon_replaces_its_entry_and_stays_in_maintenance(agent: ConsulAgent) -> None:
-    """The entry of 0.1.0 at its own address goes, and the operator's maintenance mode moves to the new one."""
-
-    async def is_replaced() -> bool:
-        return set(await asked(agent, "/v1/agent/services")) == {"w1-c1"}
-
-    async with health_server() as http_address, legacy_entry(agent, worker(http_address)) as old_id:
-        await asyncio.to_thread(set_maintenance, agent, is_on=True, service_id=old_id)
-        async with discovery_at(agent) as discovery:
-            await discovery.register(worker(http_address))
-            await eventually("the entry is replaced", is_replaced)
-            assert "_service_maintenance:w1-c1" in await asked(agent, "/v1/agent/checks")
-            assert discovery.is_in_maintenance
-            await asyncio.to_thread(set_maintenance, agent, is_on=False, service_id="w1-c1")
-
-
-@pytest.mark.full
-async def test_another_clusters_entry_of_0_1_0_is_kept(agent: ConsulAgent) -> None:
-    """It has the same name and daemon id, and is failing, but its address is another."""
-    (closed_port,) = free_ports(1)
-    dead = dataclasses.replace(worker(f"127.0.0.1:{closed_port}"), grpc_address="127.0.0.1:7302")
-    async with health_server() as http_address, legacy_entry(agent, dead) as other_id:
-        async with discovery_at(agent) as discovery:
-            await discovery.register(worker(http_address))
-            await eventually("healthy", lambda: discovery.healthy("worker-agent", {}).ids == {"w1"})
-        assert set(await asked(agent, "/v1/agent/services")) == {other_id}
+        await eventually("healthy", lambda: discovery.healthy("worker-agent").ids == {"w1"})
 
 
 @pytest.mark.full
@@ -257,13 +200,13 @@ async def test_lost_registration_is_restored(agent: ConsulAgent) -> None:
     """A registration that is removed externally is restored within seconds."""
     async with health_server() as http_address, discovery_at(agent) as discovery:
         await discovery.register(worker(http_address))
-        await eventually("healthy", lambda: "w1" in discovery.healthy("worker-agent", {}).ids)
+        await eventually("healthy", lambda: "w1" in discovery.healthy("worker-agent").ids)
         request = urllib.request.Request(
             f"http://{agent.address}/v1/agent/service/deregister/w1-c1", method="PUT", data=b""
         )
         await asyncio.to_thread(lambda: urllib.request.urlopen(request).close())
-        await eventually("gone", lambda: discovery.healthy("worker-agent", {}).ids == frozenset())
-        await eventually("back", lambda: "w1" in discovery.healthy("worker-agent", {}).ids)
+        await eventually("gone", lambda: discovery.healthy("worker-agent").ids == frozenset())
+        await eventually("back", lambda: "w1" in discovery.healthy("worker-agent").ids)
 
 
 @pytest.mark.full
@@ -280,26 +223,26 @@ async def test_discovery_recovers_after_a_consul_restart(agent: ConsulAgent, los
     ):
         await master_side.register(master("m1", http_address, "leader"))
         await worker_side.register(worker(http_address))
-        await eventually("healthy", lambda: "w1" in master_side.healthy("worker-agent", {}).ids)
+        await eventually("healthy", lambda: "w1" in master_side.healthy("worker-agent").ids)
         leader = MasterAddress("m1", "127.0.0.1:8101", is_leader=True)
         await eventually("leader", lambda: first_is(worker_side, leader))
         claims: set[bool] = set()
 
         async def keep_asking() -> None:
             while True:
-                seen = master_side.healthy("worker-agent", {})
+                seen = master_side.healthy("worker-agent")
                 claims.add(not seen.known or "w1" in seen.ids)
                 await asyncio.sleep(0.01)
 
         asking = asyncio.create_task(keep_asking())
         await asyncio.to_thread(agent.stop)
-        await eventually("no opinion", lambda: not master_side.healthy("worker-agent", {}).known)
+        await eventually("no opinion", lambda: not master_side.healthy("worker-agent").known)
         assert await first_is(worker_side, leader)
         if loses_data:
             shutil.rmtree(agent.directory / "data")
         await asyncio.to_thread(agent.start)
-        await eventually("opinion", lambda: master_side.healthy("worker-agent", {}).known)
-        assert master_side.healthy("worker-agent", {}).ids == {"w1"}
+        await eventually("opinion", lambda: master_side.healthy("worker-agent").known)
+        assert master_side.healthy("worker-agent").ids == {"w1"}
         await eventually("leader again", lambda: first_is(worker_side, leader))
         asking.cancel()
         await asyncio.gather(asking, return_exceptions=True)
@@ -318,7 +261,7 @@ async def test_start_and_stop_without_consul() -> None:
     await discovery.start()
     await discovery.register(worker("127.0.0.1:7401"))
     assert [one.id for one in await discovery.masters()] == ["m1", "m2", "m3"]
-    assert not discovery.healthy("worker-agent", {}).known
+    assert not discovery.healthy("worker-agent").known
     await asyncio.sleep(0)
     await discovery.stop()
 
@@ -341,7 +284,7 @@ async def test_stop_is_bounded_when_consul_hangs() -> None:
         await discovery.start()
         await discovery.register(worker("127.0.0.1:7401"))
         await eventually("asked", lambda: bool(ended))
-        assert not discovery.healthy("worker-agent", {}).known
+        assert not discovery.healthy("worker-agent").known
         await asyncio.wait_for(discovery.stop(), WAIT_S)
         await asyncio.gather(*(event.wait() for event in ended))
 
@@ -355,7 +298,7 @@ async def test_daemon_that_starts_before_consul_is_registered_later(tmp_path: Pa
         await eventually("noticed", lambda: bool(discovery._failing))
         await asyncio.to_thread(late.start)
         try:
-            await eventually("healthy", lambda: discovery.healthy("worker-agent", {}).ids == {"w1"})
+            await eventually("healthy", lambda: discovery.healthy("worker-agent").ids == {"w1"})
         finally:
             await discovery.stop()
             late.stop()
@@ -369,7 +312,7 @@ async def test_refused_registration_is_logged_once(agent: ConsulAgent, caplog: p
         await other.register(worker(http_address, "w2"))
         await discovery.register(dataclasses.replace(worker(http_address), meta=too_many))
         await eventually("refused", lambda: "rejected a request" in caplog.text)
-        await eventually("view", lambda: discovery.healthy("worker-agent", {}).ids == {"w2"})
+        await eventually("view", lambda: discovery.healthy("worker-agent").ids == {"w2"})
         assert caplog.text.count("rejected a request") == 1
 
 

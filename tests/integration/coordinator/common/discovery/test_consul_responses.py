@@ -60,7 +60,7 @@ async def asked(consul: FakeConsul) -> AsyncIterator[ConsulDiscovery]:
     discovery.set_cluster_id("c1")
     try:
         await discovery.start()
-        discovery.healthy("worker-agent", {})
+        discovery.healthy("worker-agent")
         async with asyncio.timeout(WAIT_S):
             await consul.was_heard(200)
             yield discovery
@@ -73,10 +73,10 @@ async def test_revoked_token_makes_health_unknown() -> None:
     """While Consul denies the health query, its last answer is discarded and the reason is reported."""
     consul = FakeConsul()
     async with asked(consul) as discovery:
-        assert discovery.healthy("worker-agent", {}) == HealthySet(known=True, ids=frozenset({"w1"}))
+        assert discovery.healthy("worker-agent") == HealthySet(known=True, ids=frozenset({"w1"}))
         consul.is_revoked = True
         await consul.was_heard(403)
-        assert discovery.healthy("worker-agent", {}) == HealthySet(known=False, refusal="ACL not found")
+        assert discovery.healthy("worker-agent") == HealthySet(known=False, refusal="ACL not found")
 
 
 def test_an_empty_variable_is_no_token(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -190,12 +190,12 @@ async def test_a_planned_rotation_causes_no_error(
     monkeypatch.setenv("CONSUL_HTTP_ADDR", consul.socket_url)  # TLS connections would close after the event loop.
     old_accessor = consul.create_token(token_file)
     async with health_server() as http_address, discovery_at(consul) as watcher:
-        await eventually("the watch has started", lambda: watcher.healthy("worker-agent", {}).known)
+        await eventually("the watch has started", lambda: watcher.healthy("worker-agent").known)
         await asyncio.to_thread(consul.create_token, token_file)
         await asyncio.to_thread(consul.run, "acl", "token", "delete", f"-id={old_accessor}")
         async with discovery_at(consul) as registrant:
             await registrant.register(worker(http_address))
-            await eventually("the worker is seen", lambda: "w1" in watcher.healthy("worker-agent", {}).ids)
+            await eventually("the worker is seen", lambda: "w1" in watcher.healthy("worker-agent").ids)
     assert "rejected" not in caplog.text
 
 

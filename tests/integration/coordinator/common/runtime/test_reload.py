@@ -43,7 +43,7 @@ async def test_sighup_applies_the_token_and_log_level(caplog: pytest.LogCaptureF
             discovery.reload(config)
 
         await discovery.start()
-        discovery.healthy("worker-agent", {})
+        discovery.healthy("worker-agent")
         reloading = asyncio.create_task(reloader.run(apply))
         try:
             await asyncio.wait_for(has_new_token.wait(), WAIT_S)

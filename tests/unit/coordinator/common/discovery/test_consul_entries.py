@@ -13,7 +13,7 @@ CONFIGURED = MasterAddress("m1", "configured:7101")
 
 
 def master(host: str, cluster_id: str, daemon_id: str = "m1") -> Entry:
-    """Build a healthy master's entry. That of version 0.1.0 has no cluster id."""
+    """Build a healthy master's entry."""
     return Entry(
         service_id="unused",
         daemon_id=daemon_id,
@@ -35,17 +35,16 @@ def hosts_tried(*entries: Entry, cluster_id: str, uses_tls: bool) -> list[str]:
 @pytest.mark.parametrize("uses_tls", [False, True])
 def test_a_member_tries_only_masters_with_its_cluster_id(uses_tls: bool) -> None:
     """Its own master is found at a new address. Another cluster's is not tried, even if its own is absent."""
-    other, legacy = master("other", "theirs"), master("legacy", "")
-    assert hosts_tried(other, legacy, master("moved", "ours"), cluster_id="ours", uses_tls=uses_tls) == ["moved"]
+    other = master("other", "theirs")
+    assert hosts_tried(other, master("moved", "ours"), cluster_id="ours", uses_tls=uses_tls) == ["moved"]
     assert hosts_tried(other, cluster_id="ours", uses_tls=uses_tls) == ["configured"]
 
 
-@pytest.mark.parametrize(("own_id", "listed_id"), [("", "some"), ("ours", ""), ("", "")])
-def test_without_two_ids_only_the_ca_can_vouch_for_an_unknown_address(own_id: str, listed_id: str) -> None:
+def test_a_new_worker_tries_an_unknown_address_only_if_the_ca_can_check_it() -> None:
     """Such a master comes after the configured ones, and is never tried in plaintext."""
-    unknown = replace(master("unknown", listed_id), tags=frozenset({"leader"}))
-    assert hosts_tried(unknown, cluster_id=own_id, uses_tls=True) == ["configured", "unknown"]
-    assert hosts_tried(unknown, cluster_id=own_id, uses_tls=False) == ["configured"]
+    unknown = replace(master("unknown", "some"), tags=frozenset({"leader"}))
+    assert hosts_tried(unknown, cluster_id="", uses_tls=True) == ["configured", "unknown"]
+    assert hosts_tried(unknown, cluster_id="", uses_tls=False) == ["configured"]
 
 
 def test_a_configured_address_keeps_a_new_worker_of_a_restored_copy_from_the_original() -> None:
@@ -56,17 +55,15 @@ def test_a_configured_address_keeps_a_new_worker_of_a_restored_copy_from_the_ori
 
 
 def test_only_running_clusters_with_the_same_name_are_reported() -> None:
-    """Neither our own master of 0.1.0 counts, nor what a restore has left behind."""
+    """What a restore has left behind does not count, and a master without a cluster id reports nothing."""
     entries = [
-        master("configured", ""),
         master("moved", "ours"),
         replace(master("configured", "before the restore"), is_passing=False),
         replace(master("elsewhere", "third"), cluster_name="other"),
         master("b", "theirs"),
         master("a", "theirs", "m2"),
-        master("legacy", ""),
     ]
-    assert clusters_with_same_name(entries, cluster_id="ours", cluster_name="cluster", masters={"m1": CONFIGURED}) == (
-        OtherCluster(id="", name="cluster", master_addresses=("legacy:7101",)),
+    assert clusters_with_same_name(entries, cluster_id="ours", cluster_name="cluster") == (
         OtherCluster(id="theirs", name="cluster", master_addresses=("a:7101", "b:7101")),
     )
+    assert clusters_with_same_name(entries, cluster_id="", cluster_name="cluster") == ()

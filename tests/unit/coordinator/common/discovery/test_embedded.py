@@ -33,7 +33,7 @@ async def test_embedded_backend_reports_unknown_health() -> None:
     discovery = make_discovery(CONFIG)
     await discovery.start()
     await discovery.register(Registration("worker-agent", "w1", "127.0.0.1:7301", "127.0.0.1:7401"))
-    assert discovery.healthy("worker-agent", {}) == HealthySet(known=False)
+    assert discovery.healthy("worker-agent") == HealthySet(known=False)
     await discovery.stop()
 
 
@@ -43,7 +43,7 @@ async def test_the_configuration_chooses_the_backend() -> None:
     consul = make_discovery(dataclasses.replace(CONFIG, discovery=DiscoverySettings(backend="consul")))
     assert isinstance(consul, ConsulDiscovery)
     assert [master.id for master in await consul.masters()] == ["m1", "m2"]
-    assert consul.healthy("worker-agent", {}) == HealthySet(known=False)
+    assert consul.healthy("worker-agent") == HealthySet(known=False)
     await consul.stop()
     with pytest.raises(ConfigError, match='backend = "zookeeper" is not known; use "embedded" or "consul"'):
         make_discovery(dataclasses.replace(CONFIG, discovery=DiscoverySettings(backend="zookeeper")))  # type: ignore[arg-type]

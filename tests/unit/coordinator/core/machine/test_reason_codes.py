@@ -1,7 +1,7 @@
 """The codes that replace the wording of reasons in the replicated state, at both cluster versions.
 
-A master of 0.1.0 drops the fields that it does not know. So at version 1, a command must have the same effect with and
-without them, and its wording decides. At version 2, the code decides however the text is worded.
+A log of version 1 must replay as it did on the masters that wrote it, which stored no codes. So the wording decides
+there. At version 2, the code decides however the text is worded.
 """
 
 from __future__ import annotations

@@ -181,7 +181,7 @@ def test_a_launch_that_never_started_is_not_retried_after_a_pause(
 
 
 def test_a_pause_replays_as_before_in_a_log_of_cluster_version_1() -> None:
-    """Masters of 0.1.0 mark a launch that is not yet due, so a newer master beside them must do the same."""
+    """That version marks a launch that is not yet due, and every master must reach the same state."""
     harness = CronHarness(every_second(), cluster_version=1)
     harness.lead(commit_ahead_s=AHEAD_S)
     harness.advance(0.6)

@@ -157,8 +157,8 @@ def test_the_wait_ends_when_the_worker_is_removed() -> None:
     assert (harness.launch(60).state, harness.launch(60).reason) == (LaunchState.LOST, "w1 is removed")
 
 
-def test_every_run_needs_the_lease_while_an_old_master_may_lead() -> None:
-    """A leader of 0.1.0 would not wait for the run."""
+def test_every_run_needs_the_lease_in_a_log_of_cluster_version_1() -> None:
+    """The run is lost with its worker's lease, as it was when the log was written."""
     harness = CronHarness(minutely(retry=NEVER), cluster_version=1)
     harness.lead()
     harness.advance(60)

@@ -9,7 +9,7 @@ from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0, AppInstance, Catalo
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.fleet.tasks.edge.model import CRITICAL_PATHS, Backend, Edge, select_backends, select_entrances
 from coordinator.fleet.tasks.edge.render.arr import render_arr
-from coordinator.fleet.tasks.edge.render.haproxy import find_old_relays, render_haproxy
+from coordinator.fleet.tasks.edge.render.haproxy import render_haproxy
 from coordinator.fleet.tasks.edge.render.nginx import render_nginx
 from coordinator.fleet.tasks.edge.render.traefik import render_traefik
 from worker_agent import App
@@ -97,15 +97,6 @@ def test_the_workers_of_one_port_are_one_backend() -> None:
         Backend("a", "a:8080", 10),
         Backend("b", "b:8080", 5),
     )
-
-
-def test_haproxy_takes_over_the_relays_of_0_1_0_once() -> None:
-    """The old process needs them after the reload. The new one sends nothing there, and so passes none on."""
-    relay = "abns@agents-0123456789abcdef-1"
-    old = f"backend agent_watched\n    server a {relay} weight 5 track agent_backend/a\n"
-    new = render_haproxy(Edge(select(a={}), old_relays=find_old_relays(old)))
-    assert f"    bind {relay}\n" in new
-    assert find_old_relays(new) == ()
 
 
 def test_the_command_for_traefik_allows_slow_uploads() -> None:
