@@ -4,6 +4,9 @@ Invariant: the leader proposes a version only after every configured master repo
 of calls, and every registered worker in its Hello. A majority of the masters is not enough, because an unreachable one
 may come back with the old software. A worker that is down does not count: it is refused if it comes back too old.
 
+CLUSTER_VERSION_MIN needs no report, because a master that lacks it may not run beside this one. Such a master exits
+when it finds that version in the log.
+
 A new cluster has no upgrade to wait for, so it starts at its first leader's version.
 """
 
@@ -14,6 +17,7 @@ import logging
 from collections.abc import Callable, Mapping
 
 from coordinator.api.v1 import command_pb2
+from coordinator.common.model.cluster_version import CLUSTER_VERSION_MIN
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.core.machine.machine import supported_version
 from coordinator.server.rpc.context import MasterContext
@@ -34,7 +38,8 @@ async def raise_cluster_version(
             version = supported_version()
             if not is_new:
                 master_versions = await _read_master_versions(master, channels)
-                version = min([version, *master_versions, *worker_versions().values()])
+                common_version = min([version, *master_versions, *worker_versions().values()])
+                version = max(common_version, CLUSTER_VERSION_MIN)
             if version > master.raft.state.cluster_version:
                 operation = command_pb2.SetClusterVersion(version=version)
                 await master.raft.propose(command_pb2.Command(cause="upgrade", set_cluster_version=operation))
@@ -45,5 +50,13 @@ async def raise_cluster_version(
 
 async def _read_master_versions(master: MasterContext, channels: MasterChannels) -> list[int]:
     others = [other.id for other in master.config.masters if other.id != master.self_id]
-    reports = await asyncio.gather(*map(channels.get_master, others))
-    return [report.cluster_version_max for report in reports]
+    return await asyncio.gather(*(_read_master_version(other, channels) for other in others))
+
+
+async def _read_master_version(master_id: str, channels: MasterChannels) -> int:
+    try:
+        report = await channels.get_master(master_id)
+    except CoordinatorError as error:
+        _log.debug("cannot read the version of master %s: %s", master_id, error)
+        return CLUSTER_VERSION_MIN
+    return report.cluster_version_max

@@ -1,16 +1,17 @@
-"""Run a master as one of two releases: `python -m tests.support.release_master old|new ARGUMENTS`.
+"""Run a master as another release: `python -m tests.support.release_master first|old|new ARGUMENTS`.
 
 The old release has no `set_job_paused` command. The new one introduces it at the next cluster version, in a feature
-that also creates a job and keeps trying to pause it.
+that also creates a job and keeps trying to pause it. The first release reports 0.1.0, and has cluster version 1.
 """
 
 import sys
 from contextlib import suppress
 from dataclasses import replace
 
+import coordinator
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.common import feature_list as features
-from coordinator.common.model import Monotonic, WallMs
+from coordinator.common.model import Monotonic, WallMs, cluster_version
 from coordinator.common.model.cluster_version import CLUSTER_VERSION
 from coordinator.common.model.errors import CoordinatorError
 from coordinator.core.control.feature import ControlPart, LeaderContext, Subscription
@@ -62,7 +63,12 @@ SERVER = ServerPart(leader_tasks=[create_job])
 if __name__ == "__main__":
     older = {name: handler for name, handler in part.PART.handlers[1].items() if name != "set_job_paused"}
     part.PART = replace(part.PART, handlers={**part.PART.handlers, 1: older})
-    if sys.argv.pop(1) == "new":
+    release = sys.argv.pop(1)
+    if release == "first":
+        coordinator.__version__ = "0.1.0"
+        cluster_version.RELEASE_MIN = (0, 1)
+        machine.CLUSTER_VERSION = 1
+    elif release == "new":
         machine.CLUSTER_VERSION = NEW_VERSION
         features.FEATURES += (features.Feature("pauser", "__main__:MACHINE", "__main__:CONTROL", "__main__:SERVER"),)
     main()

@@ -15,10 +15,12 @@ from typing import TYPE_CHECKING, Any
 
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.discovery import Discovery, make_discovery
+from coordinator.common.runtime.background import run_in_background
 from worker_agent.cluster.assembly import ClusterParts
 from worker_agent.cluster.session.interface import End
 from worker_agent.daemon.foundation import Foundation
 from worker_agent.daemon.monitoring import Monitoring
+from worker_agent.daemon.release_check import find_release_problem
 from worker_agent.daemon.server import WorkerServer
 
 if TYPE_CHECKING:
@@ -63,6 +65,7 @@ class WorkerAgent:
         self._settings = context.settings
         self._step_grace_s = context.settings.step_grace_s
         self._stop_reason = ""
+        self._release_problem = ""
         self._stopping = asyncio.Event()
         self.ready = ready
         """Set once the servers are listening and the session has started connecting."""
@@ -95,7 +98,8 @@ class WorkerAgent:
             if not session_ended.done():
                 await self._leave()
             self._stopping.set()
-            return await session_ended
+            end = await session_ended
+            return End(1, self._release_problem) if self._release_problem else end
 
     async def _start(self, stack: AsyncExitStack) -> None:
         """Start the parts. When `stack` closes, it stops them in the reverse order."""
@@ -120,10 +124,16 @@ class WorkerAgent:
         self._monitoring.start_sampling(stack)
         await self._tasks.join_stop_barriers(stack)
         await self._cluster.start_session(stack)
+        run_in_background(stack, self._stop_if_masters_are_too_old())
 
         # Take tasks.
         self._monitoring.start_health_checks(stack, grpc_bound=grpc_bound, http_bound=http.bound)
         self._tasks.start_executor(self._monitoring.sampler)
+
+    async def _stop_if_masters_are_too_old(self) -> None:
+        self._release_problem = await find_release_problem(self._foundation.context, self._cluster.driver)
+        if self._release_problem:
+            self.request_stop(self._release_problem, is_hurried=True)
 
     async def _leave(self) -> None:
         """Finish or hand over the work, and say Goodbye to the leader."""

@@ -40,7 +40,7 @@
     │   └── TimedOut              no response before the deadline
     ├── TaskError                 a task finished without a result: TaskFailed, TaskCancelled or TaskExpired
     ├── ErasureIncomplete         a part of the cluster may still hold a user's data; erase the user again
-    ├── UpgradeRequired           the data was written by another release; the daemon must stop
+    ├── UpgradeRequired           the data or a master is of another release; the daemon must stop
     ├── MasterRemoved             this master is no longer a member; the daemon must stop
     └── CorruptData               data on disk is corrupt and must not be used
 
@@ -394,7 +394,7 @@ class ErasureIncomplete(CoordinatorError):
 
 
 class UpgradeRequired(CoordinatorError):
-    """The data was written by another release, in a format that this one does not support."""
+    """Another release wrote the data in a format that this one does not support, or runs a master and is too old."""
 
 
 class MasterRemoved(CoordinatorError):

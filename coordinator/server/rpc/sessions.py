@@ -23,6 +23,7 @@ from grpc import aio
 
 from coordinator.api.v1 import session_pb2, session_pb2_grpc
 from coordinator.api.v1.enrolment_types_pb2 import WorkerConstraints
+from coordinator.common.model.cluster_version import release_problem
 from coordinator.common.model.errors import Forbidden, InvalidRequest, Overloaded
 from coordinator.common.runtime.loop_budget import LoopBudget
 from coordinator.common.runtime.send_queue import SendQueue
@@ -287,7 +288,7 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
             return "the worker has no id; start it with --id"
         if not hello.node.incarnation:
             return f"worker {hello.node.id} sent no incarnation"
-        return ""
+        return release_problem(f"worker {hello.node.id}", hello.node.version)
 
     async def _run(
         self,

@@ -49,6 +49,7 @@ async def test_worker_gets_a_welcome_and_lease_grants(stub: Any) -> None:
         ({"protocol_version": 2}, "session protocol 2,"),
         ({"node": types_pb2.Node(incarnation="i1")}, "has no id"),
         ({"node": types_pb2.Node(id="w1")}, "no incarnation"),
+        ({"node": types_pb2.Node(id="w1", incarnation="i1", version="0.1.0+5d41402a")}, "to 0.2.0 first, or stop"),
     ],
 )
 async def test_incompatible_worker_gets_a_final_farewell(stub: Any, changes: dict[str, Any], words: str) -> None:
