@@ -6,12 +6,14 @@ If one of these fails, a user's upgrade would too. Change the code, and never th
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
+import coordinator
 from coordinator.client import ClusterClient
 from coordinator.core.machine.machine import supported_version
 from tests.support.access import clusterctl
@@ -20,8 +22,9 @@ from tests.support.cluster import Cluster
 from tests.support.frozen.cluster import FROZEN, PHOTO, WRITTEN_AT, extract_data, shop_cluster
 from tests.support.servers.scripted_model import ScriptedModel, scripted_model
 from tests.support.waiting import WAIT_S, wait_until
+from tools.dev.environment import ROOT
 
-RELEASES = ["0.1.0", "0.2.0"]
+RELEASES = sorted(each.name for each in FROZEN.iterdir() if each.is_dir())
 
 
 @pytest.fixture
@@ -72,8 +75,16 @@ def check_work_continues(client: ClusterClient, model: ScriptedModel, release: s
     wait_until(lambda: client.status().cluster_version == supported_version(), "the cluster version is current")
 
 
-@pytest.mark.parametrize("release", RELEASES[-2:])
-def test_the_last_two_data_directories_continue(cluster: Cluster, model: ScriptedModel, release: str) -> None:
+def test_every_earlier_minor_release_has_frozen_data() -> None:
+    """This release's own data is frozen once it is published."""
+    changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    released = set(re.findall(r"^## (\d+\.\d+\.0)$", changelog, re.MULTILINE))
+    assert "0.1.0" in released
+    assert released - {coordinator.__version__} <= set(RELEASES)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_data_directory_continues(cluster: Cluster, model: ScriptedModel, release: str) -> None:
     """Tasks, threads and schedules go on, and no step or model call is repeated."""
     extract_data(FROZEN / release, cluster.directory)
     start_all(cluster)
