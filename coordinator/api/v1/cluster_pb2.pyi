@@ -679,7 +679,7 @@ class GetStatusResponse(_message.Message):
 
     @_builtins.property
     def problem_details(self) -> _containers.RepeatedCompositeFieldContainer[Global___StatusProblem]:
-        """The problems as records, except for those that may name a user. A master of release 0.1.0 sends none."""
+        """The problems as records, except for those that may name a user. A master of release 0.2.0 sends none."""
 
     def __init__(
         self,

@@ -555,7 +555,7 @@ class ListLaunchesRequest(_message.Message):
     """Only launches scheduled at this time or earlier; 0 for all."""
     @_builtins.property
     def states(self) -> _containers.RepeatedScalarFieldContainer[_types_pb2.LaunchState.ValueType]:
-        """Only launches in these states; empty for all. A master of release 0.1.0 ignores this field."""
+        """Only launches in these states; empty for all. A master of release 0.2.0 ignores this field."""
 
     def __init__(
         self,

@@ -428,9 +428,7 @@ class TaskTotals(_message.Message):
 
     @_builtins.property
     def full_residents(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """The residents whose files are near a limit, as "POOL 0 full NAME". In `counts`, version 0.1.0 would take them for
-        dead letters.
-        """
+        """The residents whose files are near a limit, as "POOL 0 full NAME"."""
 
     def __init__(
         self,
