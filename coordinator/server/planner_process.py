@@ -21,11 +21,10 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import IO, Any
 
-from immutables import Map
-
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model.errors import Overloaded
 from coordinator.core.control.planning import InlinePlanning
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.state import State
 from coordinator.core.placement.planner import Planner
 

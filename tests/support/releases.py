@@ -32,6 +32,8 @@ def prepare_upgrade(scratch: Path) -> Upgrade:
     scratch.mkdir(exist_ok=True)
     if has_previous_release():
         extract_previous_release(scratch, *PACKAGES)
+        # It has no wheel for our Pythons. With the wheel for 3.13, it falls back to its code in pure Python.
+        install_previous_library(scratch, "immutables", "--python-version=3.13", "--only-binary=:all:")
         upgrade = Upgrade(old=scratch, new=ROOT, new_cluster_version=CLUSTER_VERSION)
     else:
         upgrade = Upgrade(old=ROOT, new=scratch, new_cluster_version=CLUSTER_VERSION + 1)
@@ -53,12 +55,12 @@ def extract_previous_release(directory: Path, *paths: str) -> None:
     subprocess.run(["tar", "x"], input=archive, cwd=directory, check=True)
 
 
-def install_previous_library(directory: Path, name: str) -> None:
-    """Install a library into a directory, in the version that the previous release has locked."""
+def install_previous_library(directory: Path, name: str, *options: str) -> None:
+    """Install a library into a directory, in the version that the previous release has locked. `options` are uv's."""
     lock = subprocess.check_output(["git", "show", f"{PREVIOUS_RELEASE}:{LOCK_NAME}"], cwd=ROOT, text=True)
     (pin,) = (line.split()[0] for line in lock.splitlines() if line.startswith(f"{name}=="))
     install = ["install", f"--python={sys.executable}", "--no-deps", "--compile-bytecode", f"--target={directory}"]
-    run_uv(ROOT, [*install, pin], f"installing {pin}")
+    run_uv(ROOT, [*install, *options, pin], f"installing {pin}")
 
 
 def _copy_code(directory: Path, *, cluster_version: int) -> None:

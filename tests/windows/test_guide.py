@@ -26,7 +26,6 @@ ALREADY_RUNNING = 1 if IS_WINE else winerror.ERROR_SERVICE_ALREADY_RUNNING
 """The exit status of `sc start`."""
 
 
-@pytest.mark.skipif(IS_WINE, reason="needs Microsoft's compiler, to build immutables")
 @pytest.mark.timeout(20 * WAIT_S)
 def test_the_quickstart(tmp_path: Path) -> None:
     """It installs the package and starts a cluster. Python stands in for the launcher `py`, which is optional."""

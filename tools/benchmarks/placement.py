@@ -26,11 +26,11 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from types import ModuleType
 
-from immutables import Map
 from xxhash import xxh3_64_intdigest
 
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import HASH_SPACE, MoveKind, Node, NodeState, Shard, WallMs
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.state import State
 from coordinator.core.placement import Plan, Planner, Ring, RingMember, ShardMap
 from tools.benchmarks.result import OURS, Emit, Params

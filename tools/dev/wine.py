@@ -15,7 +15,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import immutables
 from filelock import FileLock
 
 from tools.dev.environment import LOCK_NAME, ROOT, InstallError, cache_directory, create_once, run, run_uv
@@ -80,12 +79,7 @@ def _create_python(directory: Path, prefix: Path) -> None:
 def _install_packages(directory: Path, prefix: Path) -> None:
     packages = directory / "Lib/site-packages"
     target = [f"--target={packages}", "--python-platform=windows", f"--python-version={PYTHON_VERSION}"]
-    # This library has no wheel, and there is no compiler for Windows here. It falls back to its code in pure Python.
-    shutil.copytree(Path(immutables.__file__).parent, packages / "immutables", dirs_exist_ok=True)
-    excluded = directory / "excluded.txt"
-    excluded.write_text("immutables\n")
     wanted = [
-        f"--excludes={excluded}",
         f"--directory={ROOT}",
         f"--constraint={LOCK_NAME}",
         "--requirement=pyproject.toml",

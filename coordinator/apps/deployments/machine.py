@@ -5,13 +5,12 @@ from __future__ import annotations
 from copy import copy
 from dataclasses import replace
 
-from immutables import Map
-
 from coordinator.api.v1.release_pb2 import AddRelease, Release, ReleaseHistory
 from coordinator.apps.deployments.history import with_release
 from coordinator.common.model.errors import RefusalReason, Refused
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import MachinePart
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.state import RowChanged, State
 from coordinator.core.machine.table import Table
 from coordinator.fleet.tasks.catalog import RELEASE_NUMBERS

@@ -94,6 +94,10 @@ class LaunchState(enum.Enum):
     WAITING = 9
     CANCELLED = 10
 
+    def __lt__(self, other: LaunchState) -> bool:
+        """Order states by number, so that they can be keys in the replicated state."""
+        return self.value < other.value
+
     @property
     def has_ended(self) -> bool:
         """Whether the state is terminal."""

@@ -33,13 +33,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from google.protobuf.message import DecodeError
-from immutables import Map
 
 from coordinator.api.v1 import snapshot_pb2
 from coordinator.common.model import Shard
 from coordinator.common.model.errors import CorruptData, InvalidRequest
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import machine_parts
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.shard_index import build_index
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.core.machine.state import State

@@ -1,7 +1,7 @@
 """The replicated state machine: (state, command, index, time) -> transition. Deterministic, and no I/O.
 
 Every master applies the same entries in the same order, so results must depend only on the arguments: no clock, no
-randomness, no iteration in map order. Time is the highest timestamp of any entry so far and never decreases. A refused
+randomness, no iteration over a set. Time is the highest timestamp of any entry so far and never decreases. A refused
 command changes only the index, the time and the result cache. A repeated request id returns the cached result, which
 gives retrying clients exactly-once semantics. The cache is bounded by RESULTS_KEPT and RESULT_AGE_MS_MAX.
 A command is refused if its API request (`Command.origin`) reuses the request id of a different request.

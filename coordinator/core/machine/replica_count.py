@@ -6,24 +6,28 @@ every shard has its replicas, and falls together with the replica count, so neit
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
 from coordinator.common.model import ClusterSettings, Node, NodeState, Shard
 from coordinator.common.model.node import count_copies
 from coordinator.core.machine.draft import Draft
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.state import NodeChanged, SettingsChanged, ShardChanged
 
 
-def settings_for(settings: ClusterSettings, nodes: Mapping[str, Node], shards: Iterable[Shard]) -> ClusterSettings:
+def settings_for(settings: ClusterSettings, nodes: Mapping[str, Node], shards: Map[int, Shard]) -> ClusterSettings:
     """Return the settings with the replica count and `min_in_sync` that this number of machines calls for."""
     if not settings.replicas_max:
         return settings
     machines = len({node.machine for node in nodes.values() if _is_counted(node)})
     replicas = copies_on(machines, settings)
+
+    def has_three(shard: Shard) -> bool:
+        return count_copies(nodes, shard.in_sync) > 2
+
     # With two replicas, requiring both would stop writes after one failure.
-    have_three = (count_copies(nodes, shard.in_sync) > 2 for shard in shards)
-    needs_two = replicas > 2 and (settings.min_in_sync > 1 or all(have_three))
+    needs_two = replicas > 2 and (settings.min_in_sync > 1 or shards.all_values(has_three))
     return replace(settings, replicas=replicas, min_in_sync=2 if needs_two else 1)
 
 
@@ -44,7 +48,7 @@ def follow_workers(draft: Draft) -> None:
     """Recompute the `replicas` and `min_in_sync` settings if the command changed a worker, a shard or a setting."""
     if not any(isinstance(change, NodeChanged | ShardChanged | SettingsChanged) for change in draft.changes):
         return
-    settings = settings_for(draft.settings, draft.nodes, draft.shards.values())
+    settings = settings_for(draft.settings, draft.nodes, draft.shards)
     if settings != draft.settings:
         draft.put_settings(settings)
         for _, shard in sorted(draft.shards.items()):

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Protocol
 
-from immutables import Map
-
 from coordinator.common.model import Shard
+from coordinator.core.machine.persistent_map import Map
 
 ShardIndex = Map[str, Map[int, None]]
+_NO_SHARDS: Map[int, None] = Map()
 
 
 class _Indexed(Protocol):
@@ -26,7 +26,7 @@ class _Indexed(Protocol):
 
 def shards_naming(state: _Indexed, node_id: str) -> list[Shard]:
     """Return the shards in which a worker is a replica, an absent replica or a lost primary, sorted by id."""
-    return [state.shards[shard_id] for shard_id in sorted(state.shard_index.get(node_id, ()))]
+    return [state.shards[shard_id] for shard_id in state.shard_index.get(node_id, ())]
 
 
 def has_replica(state: _Indexed, node_id: str) -> bool:
@@ -51,7 +51,7 @@ def update_index(index: ShardIndex, shard_id: int, before: Shard | None, after: 
         entry = index[name].delete(shard_id)
         index = index.set(name, entry) if entry else index.delete(name)
     for name in new - old:
-        index = index.set(name, index.get(name, Map[int, None]()).set(shard_id, None))
+        index = index.set(name, index.get(name, _NO_SHARDS).set(shard_id, None))
     return index
 
 

@@ -6,10 +6,9 @@ from collections import Counter
 from collections.abc import Callable
 from functools import cached_property, partial
 
-from immutables import Map
-
 from coordinator.common.model import Node, Shard
 from coordinator.common.model.node import count_copies
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.state import State
 
 

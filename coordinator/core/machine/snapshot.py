@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 
 from google.protobuf.message import DecodeError
-from immutables import Map
 
 from coordinator.api.v1 import snapshot_pb2
 from coordinator.common.model import AdmittedMaster, WallMs
@@ -31,6 +30,7 @@ from coordinator.common.model.codec import (
 from coordinator.common.model.errors import CorruptData
 from coordinator.core.machine.feature import machine_parts
 from coordinator.core.machine.machine import require_supported
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.shard_index import build_index
 from coordinator.core.machine.state import CachedResult, State
 
@@ -72,25 +72,25 @@ def _pieces(state: State) -> Iterator[snapshot_pb2.Snapshot]:
         members=map(member_to_proto, state.members),
         masters=[
             snapshot_pb2.AdmittedMaster(id=master.id, disk_id=master.disk_id, admitted_unix_ms=master.admitted_ms)
-            for _, master in sorted(state.masters.items())
+            for master in state.masters.values()
         ],
     )
-    for nodes in _batched(sorted(state.nodes.items())):
-        yield snapshot_pb2.Snapshot(nodes=[node_to_proto(node) for _, node in nodes])
-    for shards in _batched(sorted(state.shards.items())):
-        yield snapshot_pb2.Snapshot(shards=[shard_to_proto(shard) for _, shard in shards])
-    for moves in _batched(sorted(state.moves.items())):
-        yield snapshot_pb2.Snapshot(moves=[move_to_proto(move) for _, move in moves])
-    for moves in _batched(sorted(state.ended_moves.items())):
-        yield snapshot_pb2.Snapshot(ended_moves=[move_to_proto(move) for _, move in moves])
+    for nodes in _batched(state.nodes.values()):
+        yield snapshot_pb2.Snapshot(nodes=[node_to_proto(node) for node in nodes])
+    for shards in _batched(state.shards.values()):
+        yield snapshot_pb2.Snapshot(shards=[shard_to_proto(shard) for shard in shards])
+    for moves in _batched(state.moves.values()):
+        yield snapshot_pb2.Snapshot(moves=[move_to_proto(move) for move in moves])
+    for moves in _batched(state.ended_moves.values()):
+        yield snapshot_pb2.Snapshot(ended_moves=[move_to_proto(move) for move in moves])
     for part in machine_parts():
         for table in part.tables:
             for rows in _batched(table.sorted_rows(state)):
                 piece = snapshot_pb2.Snapshot()
                 getattr(piece, table.name).extend(map(table.to_proto, rows))
                 yield piece
-    for sequences in _batched(sorted(state.events)):
-        yield snapshot_pb2.Snapshot(events=[event_to_proto(state.events[sequence]) for sequence in sequences])
+    for events in _batched(state.events.values()):
+        yield snapshot_pb2.Snapshot(events=[event_to_proto(event) for event in events])
     end = state.next_result_position
     for positions in _batched(range(end - len(state.result_order), end)):
         kept = [state.results[state.result_order[position]] for position in positions]

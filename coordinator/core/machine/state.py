@@ -1,19 +1,15 @@
 """The replicated state as one immutable value.
 
-Each change creates a new `State` that shares structure with the old one, using the hash array mapped tries of
-`immutables`. A failed command therefore cannot leave a partial change, and a snapshot can be written while later
-commands are applied.
+Each change creates a new `State` that shares structure with the old one (persistent_map.py). A failed command
+therefore cannot leave a partial change, and a snapshot can be written while later commands are applied.
 
-Map order differs between masters, so sort before iterating. Derived fields are not saved in snapshots.
-Features keep their rows in `tables` (table.py).
+Derived fields are not saved in snapshots. Features keep their rows in `tables` (table.py).
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from typing import Any
-
-from immutables import Map
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import (
@@ -27,6 +23,7 @@ from coordinator.common.model import (
     Shard,
     WallMs,
 )
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.shard_index import ShardIndex
 
 

@@ -1,7 +1,7 @@
 """Generic replicated tables for features.
 
 A `Table` object is a typed handle and holds no data. Rows are immutable values in `State.tables`, so a refused command
-rolls back by dropping its draft. Map order differs between masters: sort before iterating in a command handler.
+rolls back by dropping its draft.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from google.protobuf.message import Message
-from immutables import Map
 
 from coordinator.core.machine.draft import Draft
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.state import Change, State
 
 _EMPTY: Map[Any, Any] = Map()
@@ -70,8 +70,10 @@ class Table[Key, Row](_NamedMap[Key, Row]):
 
     def sorted_rows(self, state: State) -> Iterator[Row]:
         """Yield the rows in key order."""
-        rows: Map[Any, Row] = self.of(state)
-        return (rows[key] for key in (self.sorted_keys(state) if self.sorted_keys else sorted(rows)))
+        rows = self.of(state)
+        if self.sorted_keys is None:
+            return iter(rows.values())
+        return (rows[key] for key in self.sorted_keys(state))
 
 
 @dataclass(frozen=True)

@@ -157,7 +157,7 @@ class Planner:
         if node.state is NodeState.ACTIVE:
             draining = replace(draining, state=NodeState.DRAINING)
         nodes = state.nodes.set(node_id, draining)
-        settings = settings_for(state.settings, nodes, state.shards.values())
+        settings = settings_for(state.settings, nodes, state.shards)
         plan, projection = self._plan(replace(state, nodes=nodes, settings=settings), now_ms)
         problems = list(projection.refusals.about(node_id))
         others = {member.machine for member in projection.eligible.values()} - {node.machine}

@@ -10,10 +10,9 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from functools import partial
 
-from immutables import Map
-
 from coordinator.api.v1 import cluster_pb2
 from coordinator.common.model import Shard
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.state import State, Transition
 from coordinator.core.raft.node import RaftNode
 from coordinator.server.rpc.shard_listing import ShardListing, master_addresses, worker_addresses

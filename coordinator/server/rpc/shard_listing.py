@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 from operator import attrgetter
 
-from immutables import Map
-
 from coordinator.api.v1 import cluster_pb2
 from coordinator.common.model import Shard
 from coordinator.common.model.codec import shard_to_proto
 from coordinator.common.runtime.loop_budget import LoopBudget
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.shard_index import shards_naming
 from coordinator.core.machine.state import State
 

@@ -24,7 +24,7 @@ from tests.support.servers.programs import require_program
 from tests.support.waiting import WAIT_S, wait_until
 from tools.dev import release
 from tools.dev.conda_package import CondaPackage
-from tools.dev.environment import ROOT, run_uv, source_files
+from tools.dev.environment import LOCK_NAME, ROOT, run_uv, source_files
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(20 * WAIT_S)]
 
@@ -33,6 +33,8 @@ PLAIN_BYTES_MAX = 160e6
 """The bound is to notice a heavy dependency, such as NumPy, outside the extras."""
 CLASSIFIERS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
 PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(CLASSIFIERS))
+PURE_SOURCES = ("dkimpy", "pysyncobj")
+"""These have no wheel, and only Python code."""
 AGENT = """
 from dataclasses import dataclass
 from worker_agent import App, Context
@@ -232,6 +234,16 @@ def test_the_lowest_versions_work(wheel: Path) -> None:
     commands = account.install(python, "server", f"{wheel}[server]", f"--constraint={pins}")
     account.run(commands / "clusterctl", "dev", "check")
     check_metered_call(account, commands, PLAIN_CLIENT)
+
+
+@pytest.mark.parametrize("platform", ["x86_64-manylinux_2_28", "aarch64-manylinux_2_28", "windows"])
+@pytest.mark.parametrize("version", PYTHONS)
+def test_no_locked_package_needs_a_compiler(tmp_path: Path, version: str, platform: str) -> None:
+    """Each one has a wheel for every supported Python, or is pure Python."""
+    target = [f"--python={sys.executable}", f"--python-version={version}", f"--python-platform={platform}"]
+    wheels_only = ["--only-binary=:all:", *(f"--no-binary={name}" for name in PURE_SOURCES)]
+    install = ["install", "--dry-run", "--no-deps", f"--target={tmp_path}", f"--requirement={ROOT / LOCK_NAME}"]
+    run_uv(ROOT, [*install, *target, *wheels_only], "finding the wheels")
 
 
 def test_crewai_can_be_installed_beside_it(wheel: Path) -> None:

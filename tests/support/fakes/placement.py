@@ -6,8 +6,6 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 
-from immutables import Map
-
 from coordinator.common.config.settings import PlacementSettings
 from coordinator.common.model import (
     HASH_SPACE,
@@ -22,6 +20,7 @@ from coordinator.common.model import (
 )
 from coordinator.common.model.cron import CronJob, CronJobSpec
 from coordinator.common.model.node import machines_of
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.state import State
 from coordinator.core.placement import Plan, PlannedMove, Planner
 from coordinator.features.cron.machine.tables import JOBS

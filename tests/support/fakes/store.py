@@ -13,10 +13,9 @@ from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from typing import Self
 
-import immutables
-
 from coordinator.api.v1 import replication_pb2
 from coordinator.common.model.errors import CorruptData
+from coordinator.core.machine.persistent_map import Map
 from tests.support.fakes.chunk_rows import Row, pack_rows, unpack_rows
 from worker_agent.cluster.storage.codec import (
     CURSOR_END,
@@ -69,13 +68,11 @@ class ModelState:
     copy_read_at: int = 0
     first: int = 1
     last: int = 0
-    log: immutables.Map[int, LogRecord] = field(default_factory=immutables.Map)
-    entries: immutables.Map[User, immutables.Map[bytes, tuple[int, bytes | None]]] = field(
-        default_factory=immutables.Map
-    )
+    log: Map[int, LogRecord] = field(default_factory=Map)
+    entries: Map[User, Map[bytes, tuple[int, bytes | None]]] = field(default_factory=Map)
     """Version and value of each key; a tombstone has no value."""
     digest: int = 0
-    requests: immutables.Map[Place, tuple[int, int]] = field(default_factory=immutables.Map)
+    requests: Map[Place, tuple[int, int]] = field(default_factory=Map)
     """Version and time."""
 
     @property
@@ -91,7 +88,7 @@ class ModelState:
     def with_row(self, place: Place, row: tuple[int, bytes | None] | None) -> ModelState:
         """Return the state with the row at `place` set, or deleted if `row` is None."""
         user, key = place[:2], place[2]
-        keys = self.entries.get(user, immutables.Map())
+        keys = self.entries.get(user, Map())
         digest = self.digest
         for sign, known in ((-1, keys.get(key)), (1, row)):
             if known is not None and known[1] is not None:
@@ -162,7 +159,7 @@ class ModelStore:
         if last < state.applied:
             raise ValueError(f"{state.applied} is applied")
         if last < state.last:
-            log = immutables.Map({number: record for number, record in state.log.items() if number <= last})
+            log = Map({number: record for number, record in state.log.items() if number <= last})
             self._write(replace(state, log=log, last=last))
 
     def read_log(self, first: int, *, records_max: int, bytes_max: int) -> list[LogRecord]:
@@ -347,10 +344,10 @@ class ModelReader:
     def scan_back(self, user: str, before_key: str, prefix: str, limit: int) -> list[StateItem]:
         return [item for item in reversed(self.scan(user, "", prefix, 1 << 30)) if item.key < before_key][:limit]
 
-    def _keys(self, user: str) -> immutables.Map[bytes, tuple[int, bytes | None]]:
+    def _keys(self, user: str) -> Map[bytes, tuple[int, bytes | None]]:
         self.store._check()
         name = user.encode()
-        return self.store.disk().entries.get((user_hash(name), name), immutables.Map())
+        return self.store.disk().entries.get((user_hash(name), name), Map())
 
     def size(self, user: str, *, is_exact: bool = True) -> UserSize:
         items = self.scan(user, "", "", 1 << 30)
@@ -395,7 +392,7 @@ def _apply_record(state: ModelState, record: LogRecord) -> ModelState:
 
 def _put(state: ModelState, user: bytes, key: bytes, version: int, value: bytes | None) -> ModelState:
     place = (user_hash(user), user, key)
-    known = state.entries.get(place[:2], immutables.Map()).get(key)
+    known = state.entries.get(place[:2], Map()).get(key)
     return state if known is not None and known[0] >= version else state.with_row(place, (version, value))
 
 
@@ -434,7 +431,7 @@ def merge_models(parents: Sequence[ModelStore], child: tuple[int, int, int]) -> 
     made = ModelState(
         shard_id, lo, hi, max(state.epoch_seen for state in states), applied, applied_epoch,
         max(state.newest_ms for state in states), first=applied + 1, last=applied,
-        requests=immutables.Map({
+        requests=Map({
             place: row for state in states for place, row in state.requests.items() if place[0] in within
         }),
     )  # fmt: skip

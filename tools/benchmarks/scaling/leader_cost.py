@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import NamedTuple, cast
 
 import psutil
-from immutables import Map
 
 from coordinator.api.v1 import catalog_pb2, metrics_pb2, session_pb2
 from coordinator.common.config.settings import ClusterConfig
@@ -27,6 +26,7 @@ from coordinator.common.metrics.registry import METRICS, NAMES_BY_SCOPE, MetricS
 from coordinator.common.metrics.samples import Sample
 from coordinator.common.model import Node, NodeState
 from coordinator.common.model.clock import ManualClock
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.state import State
 from coordinator.core.serving import Master
 from coordinator.fleet.monitoring.history import History

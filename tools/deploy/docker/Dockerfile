@@ -3,8 +3,6 @@
 # APT_PACKAGES adds programs for the sandbox. For ctx.browser, add "browser" to EXTRAS and set APT_PACKAGES=chromium-headless-shell.
 ARG BASE=python:3.14-slim-bookworm
 FROM $BASE AS build
-# The library immutables has no wheel for this Python.
-RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev
 ARG EXTRAS=bedrock,kubernetes,llm,postgres,rabbitmq,redis,residents,s3
 COPY . /source
 RUN python -m venv /opt/venv \

@@ -6,7 +6,7 @@ Install Fleet Coordinator from this checkout, and start one service.
 
 .DESCRIPTION
 Creates a virtual environment under Program Files on first use, and runs `clusterctl windows install`.
-Needs Python 3.14 or 3.15, installed for all users, and Microsoft's C++ Build Tools. See tools\docs\deploy\windows.md.
+Needs Python 3.14 or 3.15, installed for all users. See tools\docs\deploy\windows.md.
 
 .EXAMPLE
 tools\deploy\windows\install.ps1 master -Id m1 -Config C:\Cluster\cluster.toml -AllowFrom 10.0.0.0/24

@@ -69,7 +69,14 @@ from coordinator.features.cron.launches.tracked_attempt import (
 )
 from coordinator.features.cron.launches.worker_slots import WorkerSlots
 from coordinator.features.cron.machine.skipped import EDITED, pause_reason
-from coordinator.features.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged, LaunchKey, job_of_launch
+from coordinator.features.cron.machine.tables import (
+    JOBS,
+    LAUNCHES,
+    LaunchChanged,
+    LaunchKey,
+    job_of_launch,
+    unfinished_launches,
+)
 from coordinator.features.cron.scheduler.commit_ahead import is_unscheduled, start_in_ms
 from coordinator.features.cron.scheduler.overlap import may_begin, superseded, was_committed_without_slot
 
@@ -105,9 +112,8 @@ class LaunchTracker:
         self._starved = StarvedLaunches()
         self._disconnected: set[str] = set()
         """Workers whose session with this leader closed and has not reopened."""
-        for launch in LAUNCHES.of(state).values():
-            if not launch.state.has_ended:
-                self._track(at, launch)
+        for launch in unfinished_launches(state):
+            self._track(at, launch)
 
     # Queries
 

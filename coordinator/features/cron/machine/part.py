@@ -14,6 +14,7 @@ from coordinator.features.cron.machine.tables import (
     LAUNCHES,
     LOOPS,
     MACHINE_JOBS,
+    UNFINISHED,
 )
 
 PART = MachinePart(
@@ -36,7 +37,7 @@ PART = MachinePart(
         3: {"define_job": jobs.apply_job},
     },
     tables=(JOBS, MACHINE_JOBS, DELETED_JOBS, LAUNCHES),
-    indexes=(LAUNCH_TIMES, LAUNCH_COUNTS, LOOPS),
+    indexes=(LAUNCH_TIMES, LAUNCH_COUNTS, UNFINISHED, LOOPS),
     on_settings_changed=pause.on_settings_changed,
     on_nodes_changed=follow_machines,
     on_restore=pause.end_open_launches,

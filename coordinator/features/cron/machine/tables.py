@@ -50,12 +50,16 @@ def _launch_times(state: State) -> dict[str, tuple[WallMs, ...]]:
     times: dict[str, list[WallMs]] = {}
     for job_id, time_ms in LAUNCHES.of(state):
         times.setdefault(job_id, []).append(time_ms)
-    return {job_id: tuple(sorted(of_job)) for job_id, of_job in times.items()}
+    return {job_id: tuple(of_job) for job_id, of_job in times.items()}
 
 
 def _sorted_launch_keys(state: State) -> Iterator[LaunchKey]:
     times = LAUNCH_TIMES.of(state)
-    return ((job_id, time_ms) for job_id in sorted(times) for time_ms in times[job_id])
+    return ((job_id, time_ms) for job_id, of_job in times.items() for time_ms in of_job)
+
+
+def _unfinished(state: State) -> dict[LaunchKey, None]:
+    return {key: None for key, launch in LAUNCHES.of(state).items() if not launch.state.has_ended}
 
 
 def _loops(state: State) -> dict[str, Loop]:
@@ -85,6 +89,8 @@ LAUNCH_COUNTS: Index[LaunchState, int] = Index(
     "launch_counts", lambda state: Counter(launch.state for launch in LAUNCHES.of(state).values())
 )
 """Number of kept launches by state. Zero counts are absent."""
+UNFINISHED: Index[LaunchKey, None] = Index("unfinished_launches", _unfinished)
+"""The keys of the launches that have not ended. A new leader needs them, and has no time to scan the history."""
 LOOPS: Index[str, Loop] = Index("loops", _loops)
 """The unpaused *loops*, by job id: cron jobs that run a task for many users."""
 
@@ -113,6 +119,12 @@ def launching_jobs(source: State | Draft, job_id: str) -> list[CronJob]:
     if job_id not in MACHINE_JOBS.of(source):
         return [require_job(source, job_id)]
     return sorted((job for job in JOBS.of(source).values() if job.parent == job_id), key=lambda job: job.id)
+
+
+def unfinished_launches(state: State) -> list[Launch]:
+    """Return the launches that have not ended, in key order."""
+    launches = LAUNCHES.of(state)
+    return [launches[key] for key in UNFINISHED.of(state)]
 
 
 def job_of_launch(source: State | Draft, job_id: str) -> CronJob:
@@ -146,6 +158,7 @@ def drop_launches(draft: Draft, job_id: str, times: Collection[WallMs]) -> None:
     for time_ms in times:
         _count(draft, LAUNCHES.of(draft)[(job_id, time_ms)], -1)
         LAUNCHES.store(draft, LAUNCHES.of(draft).delete((job_id, time_ms)))
+        _index_unfinished(draft, (job_id, time_ms), is_unfinished=False)
     kept = tuple(sorted(set(LAUNCH_TIMES.of(draft)[job_id]) - set(times)))
     index = LAUNCH_TIMES.of(draft)
     LAUNCH_TIMES.store(draft, index.set(job_id, kept) if kept else index.delete(job_id))
@@ -158,7 +171,9 @@ def put_launch(draft: Draft, launch: Launch) -> None:
         return
     LAUNCHES.put(draft, launch)
     _count(draft, launch, 1)
-    times = list(LAUNCH_TIMES.of(draft).get(launch.job_id, ()))
+    _index_unfinished(draft, launch.key, is_unfinished=not launch.state.has_ended)
+    times_before = LAUNCH_TIMES.of(draft).get(launch.job_id, ())
+    times = list(times_before)
     if before is None:
         insort(times, launch.scheduled_at_ms)
     else:
@@ -169,13 +184,20 @@ def put_launch(draft: Draft, launch: Launch) -> None:
         _count(draft, pruned, -1)
         LAUNCHES.store(draft, LAUNCHES.of(draft).delete(pruned.key))
         del times[bisect_left(times, pruned.scheduled_at_ms)]
-    LAUNCH_TIMES.store(draft, LAUNCH_TIMES.of(draft).set(launch.job_id, tuple(times)))
+    if before is None or len(times) != len(times_before):
+        LAUNCH_TIMES.store(draft, LAUNCH_TIMES.of(draft).set(launch.job_id, tuple(times)))
 
 
 def _count(draft: Draft, launch: Launch, change: int) -> None:
     counts = LAUNCH_COUNTS.of(draft)
     count = counts.get(launch.state, 0) + change
     LAUNCH_COUNTS.store(draft, counts.set(launch.state, count) if count else counts.delete(launch.state))
+
+
+def _index_unfinished(draft: Draft, key: LaunchKey, *, is_unfinished: bool) -> None:
+    keys = UNFINISHED.of(draft)
+    if is_unfinished != (key in keys):
+        UNFINISHED.store(draft, keys.set(key, None) if is_unfinished else keys.delete(key))
 
 
 def _next_to_prune(draft: Draft, job_id: str, times: list[WallMs]) -> Launch | None:

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from coordinator.common.model import Monotonic, WallMs
 from coordinator.common.model.cron import Launch
 from coordinator.core.machine.state import State
-from coordinator.features.cron.machine.tables import JOBS, LAUNCHES
+from coordinator.features.cron.machine.tables import JOBS, unfinished_launches
 from coordinator.features.cron.scheduler.overlap import is_only_late, is_throttled
 
 ON_TIME_MS = 5_000
@@ -26,7 +26,7 @@ def split_late(state: State) -> tuple[list[Launch], list[Launch]]:
     """Return the throttled launches as (late but within the deadline, catch-up)."""
     late: list[Launch] = []
     catch_up: list[Launch] = []
-    for launch in LAUNCHES.of(state).values():
+    for launch in unfinished_launches(state):
         if is_throttled(launch) and launch.job_id in JOBS.of(state):
             (late if is_only_late(JOBS.of(state)[launch.job_id].spec, launch) else catch_up).append(launch)
     return late, catch_up

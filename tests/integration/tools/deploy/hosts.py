@@ -52,8 +52,8 @@ tar -C root -cf python.tar .
 systemd-nspawn -qD root --register=no --keep-unit --pipe -E DEBIAN_FRONTEND=noninteractive sh -ec '
     apt-get update
     apt-get install -y --no-install-recommends systemd dbus procps iproute2 curl sudo openssh-client openssh-server \
-        bubblewrap docker.io iptables containernetworking-plugins age cron haproxy nginx gcc libc6-dev \
-        python3-venv  # For the previous release.
+        bubblewrap docker.io iptables containernetworking-plugins age cron haproxy nginx \
+        gcc libc6-dev python3-venv  # For the previous release.
     apt-get clean
     rm -r /etc/systemd/system/*.wants  # Each test starts the services that it needs.
     ln -s /dev/null /etc/tmpfiles.d/tmp.conf  # Volumes may be in /tmp.

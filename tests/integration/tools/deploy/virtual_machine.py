@@ -48,7 +48,7 @@ DEBIAN_FRONTEND=noninteractive chroot root sh -ec '
     update-ca-certificates
     apt-get -o Dpkg::Options::=--force-unsafe-io install -y --no-install-recommends linux-image-cloud-amd64 \
         systemd-sysv udev dbus dbus-user-session libpam-systemd polkitd sudo openssh-server e2fsprogs iproute2 procps \
-        curl gcc libc6-dev bubblewrap haproxy
+        curl bubblewrap haproxy
     apt-get clean
     useradd --create-home --shell /bin/bash ann
     systemctl enable systemd-networkd

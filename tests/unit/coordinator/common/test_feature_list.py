@@ -3,7 +3,6 @@
 from dataclasses import fields, replace
 
 import pytest
-from immutables import Map
 
 from coordinator.api.v1 import command_pb2, snapshot_pb2
 from coordinator.common.model import Monotonic, WallMs
@@ -14,6 +13,7 @@ from coordinator.core.control.interface import Applied, Event, HeartbeatReceived
 from coordinator.core.machine.draft import Draft
 from coordinator.core.machine.feature import machine_parts
 from coordinator.core.machine.machine import apply_bytes, supported_version
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.core.machine.state import State
 from coordinator.core.machine.validate import validate
@@ -48,13 +48,13 @@ def test_a_table_emits_one_event_per_change() -> None:
     JOBS.delete(draft, JOB.id)
     assert draft.changes == [JobChanged(None, JOB), JobChanged(JOB, paused), JobChanged(paused, None)]
     assert draft.finish() == State(index=1, time_ms=START_MS)
-    assert JOBS.of(decode_snapshot(encode_snapshot(filled))) == Map(job=paused)
+    assert JOBS.of(decode_snapshot(encode_snapshot(filled))) == Map({"job": paused})
 
 
 def test_an_unlisted_table_fails_validation() -> None:
     """Rows that a snapshot would lose are noticed by the first test that writes them."""
     with pytest.raises(AssertionError, match="snapshots would lose"):
-        validate(replace(JOBS, name="unlisted").with_rows(State(), Map(job=JOB)))
+        validate(replace(JOBS, name="unlisted").with_rows(State(), Map({"job": JOB})))
 
 
 @pytest.mark.parametrize("name", [field.name for field in fields(State)])

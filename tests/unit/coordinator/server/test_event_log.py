@@ -7,10 +7,10 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from immutables import Map
 
 from coordinator.common.model import LogRecord, WallMs
 from coordinator.common.model.errors import InvalidRequest, Overloaded
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.state import State
 from coordinator.core.raft.node import RaftNode
 from coordinator.server.rpc.stream_waiter import StreamWaiter

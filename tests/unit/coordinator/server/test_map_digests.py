@@ -3,10 +3,10 @@
 from dataclasses import replace
 
 import pytest
-from immutables import Map
 
 from coordinator.common.model import Node, Shard
 from coordinator.common.rpc.digests import SHARD_MAP, SHARD_WORKERS
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.shard_index import build_index
 from coordinator.core.machine.state import State
 from coordinator.server.map_digests import ShardMapDigests

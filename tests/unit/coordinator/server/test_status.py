@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import cast
 
 import pytest
-from immutables import Map
 
 from coordinator.api import records
 from coordinator.api.v1 import cluster_pb2, session_pb2
@@ -17,6 +16,7 @@ from coordinator.common.model import ClusterSettings, Node, NodeState, Shard, Wa
 from coordinator.common.model.cron import CronJob, CronJobSpec
 from coordinator.common.model.problem import WorkerProblem
 from coordinator.core.control.shards.stats import CorruptCopy
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.state import State
 from coordinator.core.placement.plan import Plan, Refusal
 from coordinator.core.placement.planner import Planner
@@ -271,7 +271,7 @@ def test_jobs_without_owner_refusals_and_pauses() -> None:
     state = whole_cluster()
     orphan = replace(JOBS.of(state)["loop_01"], owner="")
     state = replace(
-        JOBS.with_rows(state, Map(loop_01=orphan)),
+        JOBS.with_rows(state, Map({"loop_01": orphan})),
         settings=ClusterSettings(replicas=2, rebalance_paused=True, cron_paused=True),
     )
     found = problems(state, replace(ALL_WELL, refusals=("shard 1 stays: no zone is free",)))
@@ -454,7 +454,7 @@ def test_a_problem_lists_what_it_names() -> None:
     state = whole_cluster()
     for number in range(3, 10):
         state = with_node(state, node(f"w{number}", NodeState.DOWN))
-    state = JOBS.with_rows(state, Map(loop_01=replace(JOBS.of(state)["loop_01"], owner="")))
+    state = JOBS.with_rows(state, Map({"loop_01": replace(JOBS.of(state)["loop_01"], owner="")}))
     inputs = replace(ALL_WELL, masters=[master("m1"), master("m2"), master("m3", "refused")])
     fill_status(response := cluster_pb2.GetStatusResponse(), state, inputs)
     details = response.problem_details

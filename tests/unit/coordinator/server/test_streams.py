@@ -6,12 +6,12 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from immutables import Map
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import LogRecord, Shard, WallMs
 from coordinator.common.model.errors import NoLeader, Refused
 from coordinator.common.runtime.loop_budget import LoopBudget
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.state import State, Transition
 from coordinator.server.rpc import stream_waiter
 from coordinator.server.rpc.shard_feed import ShardFeed

@@ -11,12 +11,12 @@ from itertools import combinations, count
 from pathlib import Path
 
 import pytest
-from immutables import Map
 from pysyncobj import FAIL_REASON
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import AdmittedMaster, WallMs
 from coordinator.core.machine.masters import admission
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.state import State, Transition
 from coordinator.core.raft import Machine
 from coordinator.core.raft.protocol.entry import NO_OP, stamp

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from immutables import Map
 from prometheus_client import CollectorRegistry
 
 from coordinator.api.v1 import command_pb2
 from coordinator.common.model import WallMs
 from coordinator.common.model.cron import Launch, LaunchAttempt, LaunchState, LaunchTrigger
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.state import State, Transition
 from coordinator.features.cron.machine.tables import LAUNCH_COUNTS, LAUNCHES, LaunchChanged
 from coordinator.features.cron.metrics import CronMetrics

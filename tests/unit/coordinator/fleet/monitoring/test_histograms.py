@@ -12,7 +12,6 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from immutables import Map
 
 from coordinator.api.v1.metrics_pb2 import DispatcherSamples, GetLatencyRequest, HistogramReport
 from coordinator.api.v1.session_pb2 import Heartbeat, NodeMetrics
@@ -23,6 +22,7 @@ from coordinator.common.metrics.slices import SLICE_MS, Collector, Key, encode
 from coordinator.common.model import Shard
 from coordinator.common.model.clock import ManualClock
 from coordinator.common.model.errors import InvalidRequest
+from coordinator.core.machine.persistent_map import Map
 from coordinator.fleet.monitoring.histograms import availability, queries, store
 from coordinator.fleet.monitoring.history import DAY_MS, HOUR_MS, MINUTE_MS, History
 from tools.benchmarks.scaling.leader_cost import fleet_state

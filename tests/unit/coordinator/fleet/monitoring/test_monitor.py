@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from immutables import Map
 
 from coordinator.api.v1.metrics_pb2 import DispatcherSamples, PoolSamples
 from coordinator.api.v1.session_pb2 import Heartbeat, NodeMetrics
@@ -16,6 +15,7 @@ from coordinator.common.metrics.expression import parse
 from coordinator.common.metrics.registry import CLUSTER, Subject
 from coordinator.common.metrics.samples import USER_HASHES_MAX, ActiveUsers, Sample, count_users
 from coordinator.common.model import Node, NodeState, Shard
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.state import State
 from tests.support.drivers.owner import POOL, Fleet
 from tools.benchmarks.scaling.leader_cost import VirtualMaster, fleet_state

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from immutables import Map
 
 from coordinator.api.v1.alert_types_pb2 import Alert
 from coordinator.api.v1.dispatch_pb2 import AttemptResult
@@ -16,6 +15,7 @@ from coordinator.api.v1.task_pb2 import ATTEMPT_OUTCOME_REJECTED, ATTEMPT_OUTCOM
 from coordinator.common.config.sections.alerts import ChannelSettings
 from coordinator.common.metrics.samples import Sample
 from coordinator.common.model import NodeState, WallMs
+from coordinator.core.machine.persistent_map import Map
 from coordinator.fleet.monitoring import capacity
 from coordinator.fleet.monitoring.alerts.machine import ALERTS
 from coordinator.fleet.monitoring.alerts.observation import observe

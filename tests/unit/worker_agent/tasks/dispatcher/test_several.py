@@ -6,12 +6,12 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
-from immutables import Map
 
 from coordinator.api.v1.metrics_pb2 import DispatcherSamples
 from coordinator.api.v1.session_pb2 import Heartbeat, LeaseGrant
 from coordinator.common.model import Node, NodeState
 from coordinator.common.model.errors import QueueFull
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.machine.state import State
 from coordinator.fleet.tasks.usage import SharedUsage
 from tests.support.drivers.owner import Fleet

@@ -4,7 +4,6 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
-from immutables import Map
 
 from coordinator.api.v1.catalog_pb2 import AppInstance
 from coordinator.api.v1.command_pb2 import LeaveNode, RegisterNode
@@ -20,6 +19,7 @@ from coordinator.common.config.sections.scaling import PoolScalingSettings, Scal
 from coordinator.common.config.settings import ClusterConfig
 from coordinator.common.model import MoveKind, NodeState
 from coordinator.core.machine import backup
+from coordinator.core.machine.persistent_map import Map
 from coordinator.core.placement.plan import Plan, PlannedMove
 from coordinator.features.auth.enrolment.machine import JOIN_TOKENS
 from coordinator.features.auth.enrolment.token import JoinToken
@@ -100,7 +100,7 @@ def with_lost_worker(seen: Observation) -> Observation:
 
 
 def with_new_release(seen: Observation) -> Observation:
-    state = INSTANCES.with_rows(seen.state, Map(w1=AppInstance(id="w1", app="a:app")))
+    state = INSTANCES.with_rows(seen.state, Map({"w1": AppInstance(id="w1", app="a:app")}))
     return replace(seen, state=RELEASE_NUMBERS.with_rows(state, Map({"a:app": 2})))
 
 
