@@ -123,7 +123,7 @@ def repeatable[Tool: FunctionTool](tool: Tool) -> Tool:
 async def _invoke_tool(**call: Any) -> _FunctionToolInvocationResult:
     trial = current_trial.get()
     if trial:
-        return _FunctionToolInvocationResult(trial.call_tool(call), False)
+        return _FunctionToolInvocationResult(trial.call_tool(call), False, status="succeeded")
     current = current_call.get()
     if current:
         return await _Invocation(current, call).run()
@@ -199,7 +199,7 @@ class _Invocation:
             result = await self._invoke()
         if began_since(current.ctx, cluster_version=3):  # An earlier journal may have digests of the output's text.
             output = with_structured_files(self._tool, result.output)
-            result = _FunctionToolInvocationResult(output, result.is_sdk_generated_error)
+            result = _FunctionToolInvocationResult(output, result.is_sdk_generated_error, status=result.status)
         if transcript and self._inner.has_failed:
             transcript.fail(self._call_id)
         if current.turn:
@@ -228,14 +228,14 @@ class _Invocation:
             if current.transcript:
                 current.transcript.fail(self._call_id)
             if isinstance(error, OutcomeUnknown | StepTimeout):
-                return _FunctionToolInvocationResult(OUTCOME_UNKNOWN, True)
+                return _FunctionToolInvocationResult(OUTCOME_UNKNOWN, True, status="failed")
             if not step.retries or _is_outage(self._tool, error):
                 raise
             # `_format_tool_error` has let this error through for the retries, which are now used up.
             text = await format_tool_error(function_tool=self._tool, context=self._context, error=error)
             if text is None:
                 raise
-            return _FunctionToolInvocationResult(text, True)
+            return _FunctionToolInvocationResult(text, True, status="failed")
 
     async def _invoke_and_record(self) -> list[Any]:
         result = await self._invoke()
@@ -253,7 +253,10 @@ class _Invocation:
         outcome = _Outcome(*recorded)
         self._context._custom_data = outcome.custom_data
         decode = _result_type(self._tool).decode if outcome.is_typed else json.loads
-        return _FunctionToolInvocationResult(decode(outcome.output_json), outcome.is_sdk_error)
+        output = decode(outcome.output_json)
+        if outcome.is_sdk_error or outcome.has_failed:
+            return _FunctionToolInvocationResult(output, outcome.is_sdk_error, status="failed")
+        return _FunctionToolInvocationResult(output)
 
     def _for_history(self, result: _FunctionToolInvocationResult) -> Json:
         """Return what a later turn learns of the call, if this turn is cut off."""

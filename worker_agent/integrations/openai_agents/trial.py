@@ -28,7 +28,7 @@ from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.extras import pip_advice
 from coordinator.common.runtime.variables import setting
 
-TESTED = "0.32.0"
+TESTED = "0.33.1"
 """The version that the adapter's tests have passed with. It is the one in requirements.lock."""
 _TIMEOUT_S = 60
 _MODEL_ATTRIBUTES = ("_cleanup_on_run_end", "_get_request_settings", "get_retry_advice", "with_turn_decision")
