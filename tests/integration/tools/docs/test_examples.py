@@ -1,6 +1,7 @@
-"""The fragments in docstrings, and the guides' Python that test_samples.py leaves out, fit the real API."""
+"""The types that users see: the fragments in docstrings and guides fit the API, and calls have the promised types."""
 
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -54,6 +55,8 @@ async def example() -> None:
 """
 """The names that a docstring may use without defining them."""
 LENIENT = "# mypy: allow-untyped-defs, allow-incomplete-defs, allow-untyped-calls, no-warn-return-any\n"
+TYPED_SAMPLES = ("tests/unit/coordinator/client/test_blocking.py", "tests/unit/worker_agent/sdk/test_typed_calls.py")
+"""Their `assert_type` and `type: ignore` assert something only under a type checker."""
 
 
 @pytest.mark.full
@@ -71,5 +74,7 @@ def test_the_examples_pass_the_type_checker(tmp_path: Path) -> None:
         modules |= {each.place: each.code for each in left_out if each.language == "python"}
     for place, code in modules.items():
         (tmp_path / (re.sub(r"\W", "_", place) + ".py")).write_text(LENIENT + code)
+    for path in TYPED_SAMPLES:
+        shutil.copy(ROOT / path, tmp_path)
     done = subprocess.run([sys.executable, "-m", "mypy", tmp_path], cwd=ROOT, capture_output=True, text=True)
     assert re.findall(r"(\w+)\.py:\d+: error", done.stdout) == ["wrong"], done.stdout + done.stderr

@@ -1,4 +1,4 @@
-"""The blocking API derived from the asyncio API."""
+"""The blocking API derived from the asyncio API. test_examples.py also runs mypy on this file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tasks that are given by their function. mypy checks each `assert_type`, and the comparison checks the value."""
+"""Tasks that are given by their function. test_examples.py runs mypy on this file, to check each `assert_type`."""
 
 from __future__ import annotations
 
