@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from coordinator.common.model import errors
 from coordinator.common.model.errors import CoordinatorError
+from coordinator.common.runtime.token_bucket import TokenBucket
 
 WAIT_S_FIRST = 0.05
 WAIT_S_MAX = 1.0
@@ -46,21 +47,14 @@ def can_wait(wait_s: float, left_s: float, timeout_s: float) -> bool:
 
 
 class RetryBudget:
-    """A token bucket that limits a client's retries. Invariant: 0 <= tokens <= tokens_max."""
+    """Limits the rate of a client's retries."""
 
     def __init__(self, tokens_max: float = BUDGET_TOKENS, tokens_per_s: float = BUDGET_TOKENS_PER_S) -> None:
-        self._tokens_max = tokens_max
-        self._tokens_per_s = tokens_per_s
-        self._tokens = tokens_max
-        self._counted_at_s: float | None = None
+        self._bucket = TokenBucket(tokens_per_s, burst=tokens_max - 1)  # The last one is taken on credit.
 
     def take(self, now_s: float) -> bool:
         """Spend one token. Return False if none is left."""
-        if self._counted_at_s is not None:
-            earned = max(0.0, now_s - self._counted_at_s) * self._tokens_per_s
-            self._tokens = min(self._tokens_max, self._tokens + earned)
-        self._counted_at_s = now_s
-        if self._tokens < 1.0:
+        if self._bucket.delay_s(now_s):
             return False
-        self._tokens -= 1.0
+        self._bucket.take(now_s)
         return True

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
@@ -151,7 +152,8 @@ class Shards:
 
     def follow(self, views: Iterable[ShardView], peers: Mapping[str, str], copy_bytes_per_s: int) -> None:
         """Apply an assignment: open, update and close shards. `peers` maps worker IDs to addresses."""
-        self._context.copy_rate.set(asyncio.get_running_loop().time(), copy_bytes_per_s)
+        now_s = asyncio.get_running_loop().time()
+        self._context.copy_rate.set_rate(now_s, copy_bytes_per_s or math.inf, burst=copy_bytes_per_s)  # 0 is no limit.
         wanted = {view.shard_id: view for view in views}
         self._context.is_crowded = len(wanted) > CROWDED_SHARDS
         # Drop shards before updating addresses: only the previous assignment may have their primaries' addresses.

@@ -42,6 +42,9 @@ thresholds are only a fallback.
 """
 NEVER_PROMISED = Monotonic(-math.inf)
 
+COPY_POLL_S = 0.5
+"""How often a throttled copy checks the rate limit, so that a new rate applies to it too."""
+
 _log = logging.getLogger(__name__)
 
 
@@ -290,7 +293,9 @@ class LocalShard:
                         _log.warning("shard %d: this replica is lost: %s", self.view.shard_id, action.reason)
                     self._report(action)
                 case operations.ReadChunk():
-                    self._read_chunk(action, self._context.copy_rate.reserve(self._loop.time(), CHUNK_BYTES))
+                    offset = self._context.copy_rate.taken
+                    self._context.copy_rate.take(self._loop.time(), CHUNK_BYTES)
+                    self._read_chunk(action, offset)
                 case _:
                     assert self._queue is not None, "a replica has a store"
                     self._queue.put(action)
@@ -344,7 +349,7 @@ class LocalShard:
     def report_corruption(self, error: CorruptData) -> bool:
         return self.integrity.report_corruption(error)
 
-    def _read_chunk(self, action: operations.ReadChunk, offset: int) -> None:
+    def _read_chunk(self, action: operations.ReadChunk, offset: float) -> None:
         if self._queue is None or self._replica is None:
             return
         delay_s = self._context.copy_rate.delay_s(self._loop.time(), offset)
@@ -354,7 +359,7 @@ class LocalShard:
             # The first chunk would make the receiver replace an older copy, in which these rows may be intact.
             self.feed(StoreFailed(action, CorruptData(self.integrity.verification_error), self._queue.buffer.position))
         elif delay_s:
-            self._loop.call_later(delay_s, self._read_chunk, action, offset)
+            self._loop.call_later(min(delay_s, COPY_POLL_S), self._read_chunk, action, offset)
         else:
             self._queue.put(action)
             self._queue.start()

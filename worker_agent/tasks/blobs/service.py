@@ -18,6 +18,7 @@ from coordinator.common.model.errors import Forbidden, InvalidRequest, Overloade
 from coordinator.common.model.scope import Scope
 from coordinator.common.rpc.fingerprints import request_fingerprint
 from coordinator.common.runtime.grpc.handlers import Context
+from coordinator.common.runtime.token_bucket import TokenBucket
 from coordinator.common.tls.certificates import Identity, Role
 from coordinator.common.tls.interceptor import caller_of, constraints_of_caller
 from coordinator.features.blobs.reference import (
@@ -71,7 +72,7 @@ class _TransferLimit:
         self._rows = rows
         self._busy_share = busy_share
         self._fair_lock = FairLock()
-        self._next_s = 0.0
+        self._bucket = TokenBucket()
         self._calls = Counter[str]()
 
     async def run(self, owner: str, work: Callable[[], Awaitable[Any]], size_bytes: int = 0) -> Any:
@@ -84,11 +85,11 @@ class _TransferLimit:
         self._calls[owner] += 1
         try:
             async with self._fair_lock.hold(owner):
-                await asyncio.sleep(self._next_s - loop.time())
+                await asyncio.sleep(self._bucket.delay_s(loop.time()))
                 bytes_per_s = self._rows.settings.bytes_per_s * (self._busy_share if self._rows.is_worker_busy else 1)
                 # A timer that fires late on a busy event loop must not lower the rate further.
-                started_s = max(self._next_s, loop.time() - CATCH_UP_S)
-                self._next_s = started_s + max(size_bytes, CALL_COST_BYTES) / bytes_per_s
+                self._bucket.set_rate(loop.time(), bytes_per_s, burst=CATCH_UP_S * bytes_per_s)
+                self._bucket.take(loop.time(), max(size_bytes, CALL_COST_BYTES))
             return await work()
         finally:
             self._calls -= Counter([owner])

@@ -13,6 +13,7 @@ from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
 from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
 from coordinator.common.config.sections.tasks import PoolSettings
 from coordinator.common.model.cluster import ON_HOLD, ON_HOLD_ADVICE
+from coordinator.common.runtime.token_bucket import TokenBucket
 from worker_agent.tasks.dispatcher import usage
 from worker_agent.tasks.dispatcher.context import PoolContext
 from worker_agent.tasks.dispatcher.counts import TaskCounts
@@ -56,6 +57,7 @@ class SlotLimits:
         self._counts = counts
         self._obstacles = obstacles
         self._claims = claims
+        self._background = TokenBucket()
         self.background_at_s = -math.inf
         """When the next background task may start."""
 
@@ -79,9 +81,9 @@ class SlotLimits:
         if lane.priority != BACKGROUND:
             return False
         # The rate limit lifts for a moment before each claim, so allow a margin. If a lane waits for slots instead,
-        # `background_at_s` falls a whole burst behind the clock.
-        margin_s = max(0.0, BACKGROUND_BURST_S / 2 - self._background_interval_s())
-        return self.background_at_s > now_s - margin_s
+        # the bucket fills up.
+        margin = max(0.0, BACKGROUND_BURST_S * self._background_per_s() / 2 - 1)
+        return self._background.delay_s(now_s, self._background.taken + margin) > 0
 
     # Outages
 
@@ -125,9 +127,12 @@ class SlotLimits:
 
     def on_background_claim(self, now_s: float) -> None:
         """Count a started background task against the rate."""
-        self.background_at_s = max(self.background_at_s, now_s - BACKGROUND_BURST_S) + self._background_interval_s()
+        per_s = self._background_per_s()
+        self._background.set_rate(now_s, per_s, burst=BACKGROUND_BURST_S * per_s)
+        self._background.take(now_s)
+        self.background_at_s = now_s + self._background.delay_s(now_s)
 
-    def _background_interval_s(self) -> float:
-        """Return the time between two background tasks. The dispatchers that have any share the rate equally."""
+    def _background_per_s(self) -> float:
+        """Return this dispatcher's rate of background tasks. The dispatchers that have any share the rate equally."""
         dispatchers = 1 + self._others.use(usage.background_dispatchers(self._pool))
-        return dispatchers / self._settings.background_per_s
+        return self._settings.background_per_s / dispatchers

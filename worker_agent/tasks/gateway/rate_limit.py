@@ -9,7 +9,10 @@ Work is estimated from sizes, in seconds of the loop. It is never measured, so a
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections.abc import Callable
+from functools import lru_cache
+
+from coordinator.common.runtime.token_bucket import TokenBucket
 
 BURST_REQUESTS = 200
 REQUESTS_PER_S = 20
@@ -30,40 +33,33 @@ ROW_WORK_S = 15e-6
 """Reading one event, task or thread of a page."""
 
 
-class _Buckets:
-    """A leaky bucket for each user. It goes by the user, so a new token gives no new burst."""
+def _bucket_per_user(per_s: float, *, burst: float) -> Callable[[str], TokenBucket]:
+    """Return a function that finds a user's bucket. It goes by the user, so a new access token gives no new burst."""
+    return lru_cache(USERS_MAX)(lambda _user: TokenBucket(per_s, burst))
+
+
+class RequestPacer:
+    """Counts each user's requests."""
 
     def __init__(self) -> None:
-        self._drained_at_s: OrderedDict[str, float] = OrderedDict()
-        """When each user's bucket will be empty. The user of the latest request is last."""
-
-    def _store(self, user: str, drained_at_s: float) -> None:
-        self._drained_at_s[user] = drained_at_s
-        if len(self._drained_at_s) > USERS_MAX:
-            self._drained_at_s.popitem(last=False)
-
-
-class RequestPacer(_Buckets):
-    """Counts each user's requests."""
+        self._bucket_of = _bucket_per_user(REQUESTS_PER_S, burst=BURST_REQUESTS - 1)  # The last one passes on credit.
 
     def reserve(self, user: str, now_s: float) -> float | None:
         """Count a request, and return how long it must wait. Return None if it is refused, which does not count."""
-        drained_at_s = max(now_s, self._drained_at_s.pop(user, now_s))
-        with_request_s = drained_at_s + 1 / REQUESTS_PER_S
-        wait_s = max(0.0, with_request_s - now_s - BURST_REQUESTS / REQUESTS_PER_S)
-        is_refused = wait_s > WAIT_S_MAX
-        self._store(user, drained_at_s if is_refused else with_request_s)
-        return None if is_refused else wait_s
+        bucket = self._bucket_of(user)
+        wait_s = bucket.take(now_s)
+        if wait_s > WAIT_S_MAX:
+            bucket.refund(1)
+            return None
+        return wait_s
 
 
-class WorkPacer(_Buckets):
+class WorkPacer:
     """Counts each user's work."""
 
-    def charge(self, user: str, work_s: float, now_s: float) -> float:
-        """Count some work, and return how long it must wait.
+    def __init__(self) -> None:
+        self._bucket_of = _bucket_per_user(LOOP_SHARE, burst=BURST_WORK_S)
 
-        It waits only for earlier work. So work that is larger than a burst can be done too, and delays what follows.
-        """
-        drained_at_s = max(now_s, self._drained_at_s.pop(user, now_s))
-        self._store(user, drained_at_s + work_s / LOOP_SHARE)
-        return max(0.0, drained_at_s - now_s - BURST_WORK_S / LOOP_SHARE)
+    def charge(self, user: str, work_s: float, now_s: float) -> float:
+        """Count some work, and return how long it must wait for the user's earlier work."""
+        return self._bucket_of(user).take(now_s, work_s)

@@ -24,9 +24,9 @@ from worker_agent.tasks.quotas.buckets import Buckets
 
 USERS_MAX = 10_000
 BEHIND_S_MAX = 5.0
-"""No task starts on this instance for a user whose backlog needs more seconds than this to drain to the burst size.
+"""No task starts on this instance for a user whose bucket needs more seconds than this to repay its debt.
 
-Running tasks are throttled as they use resources, so a backlog rarely gets that large.
+Running tasks are throttled as they use resources, so a debt rarely gets that large.
 """
 
 
@@ -56,7 +56,7 @@ class UserRates:
         self._reports = BackgroundTasks()
 
     def buckets(self, user: str) -> Buckets:
-        """Return a user's backlogs, with the current rates."""
+        """Return a user's buckets, with the current rates."""
         buckets = self._users.setdefault(user, _User()).buckets
         buckets.set_rates(self._client.policy_cache.latest().rates_per_s(user), self._clock.monotonic())
         return buckets
@@ -66,7 +66,7 @@ class UserRates:
         if user not in self._users:
             return
         for resource in MEASURED:
-            if self.buckets(user).delay_s(resource, self._clock.monotonic()) > BEHIND_S_MAX:
+            if self.buckets(user).by_resource[resource].delay_s(self._clock.monotonic()) > BEHIND_S_MAX:
                 raise QuotaExceeded(f"user {user!r} is over the limit {MEASURED[resource].limit}", BEHIND_S_MAX)
 
     def add(self, user: str, amounts: Mapping[str, float], grant: bytes) -> None:

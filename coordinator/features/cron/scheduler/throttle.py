@@ -12,6 +12,7 @@ from collections.abc import Iterable
 
 from coordinator.common.model import Monotonic, WallMs
 from coordinator.common.model.cron import Launch
+from coordinator.common.runtime.token_bucket import TokenBucket
 from coordinator.core.machine.state import State
 from coordinator.features.cron.machine.tables import JOBS, unfinished_launches
 from coordinator.features.cron.scheduler.overlap import is_only_late, is_throttled
@@ -40,20 +41,19 @@ class StartThrottle:
     """
 
     def __init__(self, launches: Iterable[Launch], per_s: float, now: Monotonic, wall: WallMs) -> None:
-        self._interval_s = 1 / per_s
+        self._bucket = TokenBucket(per_s, burst=0)
         latest_ms = max((launch.not_before_ms for launch in launches if is_throttled(launch)), default=None)
-        self._next: Monotonic = now
         if latest_ms is not None:
-            self._next = Monotonic(max(now, now + (latest_ms - wall) / 1_000 + self._interval_s))
+            starts_ahead = (latest_ms - wall) / 1_000 * per_s + 1
+            self._bucket.take(now, max(0, starts_ahead))
 
     def take(self, now: Monotonic, wall: WallMs) -> WallMs:
         """Reserve the next start time. It is rounded up to preserve the spacing."""
-        start = max(now, self._next)
-        self._next = Monotonic(start + self._interval_s)
-        return WallMs(wall + math.ceil(round((start - now) * 1_000, 3)))
+        wait_s = self._bucket.take(now)
+        return WallMs(wall + math.ceil(round(wait_s * 1_000, 3)))
 
     def take_before(self, now: Monotonic, wall: WallMs, until_ms: WallMs) -> WallMs:
         """Reserve the next start time, or return `until_ms` without a reservation if that is earlier."""
-        if self._next > now + (until_ms - wall) / 1_000:
+        if self._bucket.delay_s(now) > max(0, until_ms - wall) / 1_000:
             return until_ms
         return self.take(now, wall)

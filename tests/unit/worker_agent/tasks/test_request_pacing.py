@@ -58,7 +58,9 @@ def test_silent_users_are_forgotten_and_a_flooding_one_is_not(monkeypatch: pytes
     for number in range(10):
         pacer.reserve(f"user{number}", 0)
         assert pacer.reserve("mallory", 0) is None
-    assert len(pacer._drained_at_s) == 3
+    for number in range(3):
+        pacer.reserve(f"user{number}", 0)
+    assert pacer.reserve("mallory", 0) == 0
 
 
 def test_work_that_exceeds_a_burst_is_done_at_once_and_delays_what_follows() -> None:

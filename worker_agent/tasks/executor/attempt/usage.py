@@ -57,9 +57,9 @@ class AttemptUsage:
         if self._clock.monotonic() < self.exempt_until_s:
             return False
         self._add(amounts)
-        buckets = self._rates.buckets(self.user)
+        buckets = self._rates.buckets(self.user).by_resource
         now_s = self._clock.monotonic()
-        exceeded = [resource for resource in amounts if pause_s and buckets.delay_s(resource, now_s)]
+        exceeded = [resource for resource in amounts if pause_s and buckets[resource].delay_s(now_s)]
         for resource in exceeded:
             self._note_pause(resource, pause_s)
         return bool(exceeded)
@@ -68,9 +68,9 @@ class AttemptUsage:
         """Charge the use of a resource in `MEASURED`, and wait until the use so far is within the user's rate limit."""
         self._add({resource: amount})
         # Wait only for the use up to here, so that the user's later use cannot delay this call forever.
-        place = self._rates.buckets(self.user).added[resource]
+        position = self._rates.buckets(self.user).by_resource[resource].taken
         while True:
-            delay_s = self._rates.buckets(self.user).delay_s(resource, self._clock.monotonic(), place)
+            delay_s = self._rates.buckets(self.user).by_resource[resource].delay_s(self._clock.monotonic(), position)
             if not delay_s:
                 return
             pause_s = min(delay_s + 0.001, PAUSE_S_MAX)

@@ -32,7 +32,7 @@ from worker_agent.cluster.replication.interface import (
 )
 from worker_agent.cluster.shards import integrity
 from worker_agent.cluster.shards import shard as shard_module
-from worker_agent.cluster.shards.context import CopyRate, ShardContext
+from worker_agent.cluster.shards.context import ShardContext
 from worker_agent.cluster.shards.host import Shards
 from worker_agent.cluster.shards.opening import find_store
 from worker_agent.cluster.shards.scrub_stats import ScrubStats
@@ -594,46 +594,3 @@ async def test_an_open_store_responds_while_others_are_opening(
     finally:
         may_open.set()
     await until_open(shards)
-
-
-def test_a_new_copy_rate_applies_to_waiting_chunks() -> None:
-    """One second's allowance is sent at once, and the rest in order at the current rate."""
-    rate = CopyRate()
-    rate.set(0.0, 0)
-    assert rate.delay_s(0.0, rate.reserve(0.0, 10_000_000)) == 0.0
-    rate.set(10.0, 1_000)
-    first, second, third = (rate.reserve(10.0, 600) for _ in range(3))
-
-    def sent_at(offset: int, now_s: float) -> float:
-        while delay_s := rate.delay_s(now_s, offset):
-            assert delay_s <= CopyRate.POLL_INTERVAL_S
-            now_s += delay_s
-        return now_s
-
-    assert sent_at(first, 10.0) == 10.0
-    assert sent_at(second, 10.0) == pytest.approx(10.6), "it was not idle at this rate before"
-    assert sent_at(third, 10.6) == pytest.approx(11.2)
-    rate.set(11.2, 100)
-    last = rate.reserve(11.2, 1_000_000)
-    assert rate.delay_s(11.2, last) == CopyRate.POLL_INTERVAL_S
-    assert sent_at(last, 11.2) == pytest.approx(17.2)
-    slow = rate.reserve(20.0, 1)
-    rate.set(20.0, 1)
-    assert rate.delay_s(30.0, slow) == CopyRate.POLL_INTERVAL_S
-    rate.set(30.0, 0)
-    assert rate.delay_s(30.0, slow) == 0.0
-    rate.set(40.0, 1_000)
-    assert [sent_at(rate.reserve(41.0, 900), 41.0) for _ in range(2)] == [41.0, 41.0], "a second's worth is free"
-    assert sent_at(rate.reserve(41.0, 900), 41.0) == pytest.approx(41.8)
-
-
-def test_small_chunks_count_at_their_real_size() -> None:
-    """A chunk reserves the maximum size, and the unused part is refunded."""
-    rate, now_s = CopyRate(), 10.0
-    rate.set(now_s, 1_000)
-    for _ in range(100):
-        offset = rate.reserve(now_s, 500_000)
-        while delay_s := rate.delay_s(now_s, offset):
-            now_s += delay_s
-        rate.refund(500_000 - 100)
-    assert now_s == pytest.approx(10.0 + 99 * 100 / 1_000, abs=1.0)

@@ -18,10 +18,11 @@ def test_use_beyond_the_burst_waits_in_order() -> None:
     buckets = Buckets()
     buckets.set_rates(QuotaRules().rates_per_s("ann"), 1)
     buckets.add({"network_mb": 30}, 1000)
-    place = buckets.added["network_mb"]
+    network = buckets.by_resource["network_mb"]
+    position = network.taken
     buckets.add({"network_mb": 10}, 1001)
-    assert [buckets.delay_s("network_mb", 1001, place), buckets.delay_s("network_mb", 1001)] == [1, 5]
-    assert buckets.delay_s("disk_mb", 1001) == buckets.delay_s("network_mb", 1006) == 0
+    assert [network.delay_s(1001, position), network.delay_s(1001)] == [1, 5]
+    assert buckets.by_resource["disk_mb"].delay_s(1001) == network.delay_s(1006) == 0
 
 
 async def test_the_worker_reports_whole_units() -> None:
