@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Protocol
 
-from coordinator.common.config.addresses import is_loopback, is_wildcard
+from coordinator.common.config.addresses import is_loopback, is_wildcard, split_address
 from coordinator.common.config.diagnostics import Report
 from coordinator.common.config.sections.masters import MasterSettings, SecuritySettings
 from coordinator.common.config.toml import KeyPath
@@ -41,14 +41,14 @@ def check_daemons(config: _Config, report: Report, *, worker_ids: Sequence[str])
             if not report.values.get(path) or not report.is_valid(path):
                 continue
             address = report.values[path]
-            host, _, port = address.lower().rpartition(":")
-            if int(port) and _text(report, bind).endswith(":0"):
+            host, port = split_address(address.lower())
+            if port and _text(report, bind).endswith(":0"):
                 report.reject(bind, f"needs a fixed port because {report.describe(path)} has one", path)
             if is_wildcard(address):
                 host = str(table)  # It stands for a different address on each machine.
             # When workers are listed, [worker] only supplies their defaults.
-            if int(port) and not (table == ("worker",) and worker_ids):
-                first = listeners.setdefault(("127.0.0.1" if host == "localhost" else host, int(port)), path)
+            if port and not (table == ("worker",) and worker_ids):
+                first = listeners.setdefault(("127.0.0.1" if host == "localhost" else host, port), path)
                 if first != path:
                     report.reject(path, f"is taken by {report.describe(first)}; use another port", first)
 

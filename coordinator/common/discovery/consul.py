@@ -40,6 +40,7 @@ from typing import Any
 from consul import Check
 from consul.exceptions import ACLDisabled, ACLPermissionDenied, BadRequest, ClientError
 
+from coordinator.common.config.addresses import split_address
 from coordinator.common.config.settings import ClusterConfig, ConsulSettings, MasterSettings
 from coordinator.common.discovery import consul_entries
 from coordinator.common.discovery.consul_access import load_access
@@ -239,8 +240,9 @@ class ConsulDiscovery:
             await client.status.leader()
             return
         service_id = self._service_id(desired)
-        host, _, port = desired.grpc_address.rpartition(":")
-        address, tags, meta = host.strip("[]"), list(desired.tags), self._meta(desired)
+        address, port = split_address(desired.grpc_address)
+        tags = list(desired.tags)
+        meta = self._meta(desired)
         services = await client.agent.services(filter_expr=f'ID == "{service_id}"')
         actual = services.get(service_id)
         actual_checks = await _read_checks(client, service_id)
@@ -252,7 +254,7 @@ class ConsulDiscovery:
         is_same = (
             actual is not None
             and token == self._registered_token
-            and (actual["Service"], actual["Address"], actual["Port"]) == (desired.service, address, int(port))
+            and (actual["Service"], actual["Address"], actual["Port"]) == (desired.service, address, port)
             and (actual["Tags"] or []) == tags
             and (actual["Meta"] or {}) == meta
             and desired_ids <= check_ids
@@ -262,7 +264,7 @@ class ConsulDiscovery:
                 desired.service,
                 service_id=service_id,
                 address=address,
-                port=int(port),
+                port=port,
                 tags=tags,
                 meta=meta,
                 check=checks[0],

@@ -16,6 +16,7 @@ import consul.base
 from consul.callback import CB
 from yarl import URL
 
+from coordinator.common.config.addresses import bracketed, split_address
 from coordinator.common.discovery.consul_access import ConsulAccess, read_token
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.runtime.threads import in_thread
@@ -27,8 +28,8 @@ class _SessionAdapter(consul.base.HTTPClient):  # type: ignore[misc]
     """Sends py-consul's requests through an aiohttp session. Each method returns a coroutine."""
 
     def __init__(self, access: ConsulAccess) -> None:
-        host, _, port = access.address.rpartition(":")
-        super().__init__(host, int(port), "https" if access.tls else "http")
+        host, port = split_address(access.address)
+        super().__init__(bracketed(host), port, "https" if access.tls else "http")
         self._server_name = access.server_name
         path = access.socket_path
         # Blocking queries are slow by design, so callers set their own request timeouts.

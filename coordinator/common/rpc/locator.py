@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from coordinator.common.config.addresses import split_address
 from coordinator.common.config.client import check_whole_file, load_client_config
 from coordinator.common.config.document import CONFIG_NAME
 from coordinator.common.config.environment import CONFIG_VARIABLE, defines_masters
@@ -151,7 +152,6 @@ def _lacks_certificates(config_path: Path) -> bool:
 
 def _is_running(config_path: Path) -> bool:
     for master in load_client_config(config_path).masters:
-        host, _, port = master.grpc_address.rpartition(":")
-        with suppress(OSError), socket.create_connection((host.strip("[]"), int(port)), PROBE_TIMEOUT_S):
+        with suppress(OSError), socket.create_connection(split_address(master.grpc_address), PROBE_TIMEOUT_S):
             return True
     return False

@@ -14,6 +14,8 @@ import socket
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from coordinator.common.config.addresses import join_address
+
 ACCEPT_INTERVAL_S = 0.01
 ACCEPT_RETRY_S = 1.0
 LATE_S = 0.05
@@ -75,7 +77,7 @@ async def accept_forever(
                 accepted += 1
                 if not has_exemptions():
                     limited += 1
-                on_accept(connection, f"{remote[0]}:{remote[1]}")
+                on_accept(connection, join_address(remote[0], remote[1]))
                 if limited == batch_size or accepted == batch_size_max:
                     break
                 connection, remote = listener.accept()

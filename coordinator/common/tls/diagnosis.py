@@ -9,6 +9,8 @@ import contextlib
 import socket
 import ssl
 
+from coordinator.common.config.addresses import split_address
+from coordinator.common.model.errors import InvalidRequest
 from coordinator.common.tls.certificates import Role, role_dns_name
 from coordinator.common.tls.credentials import Credentials
 from coordinator.common.tls.tls import reason_of
@@ -20,11 +22,10 @@ UNKNOWN_ISSUER = 20
 
 def tls_problem(address: str, credentials: Credentials | None, role: Role = Role.MASTER) -> str:
     """Probe a gRPC port and describe the TLS problem. Return "" if there is none or the port is unreachable."""
-    host, _, port = address.rpartition(":")
     try:
-        with socket.create_connection((host.strip("[]"), int(port)), PROBE_TIMEOUT_S) as connection:
+        with socket.create_connection(split_address(address), PROBE_TIMEOUT_S) as connection:
             return _handshake_problem(connection, credentials, role)
-    except OSError, ValueError:
+    except OSError, ValueError, InvalidRequest:
         return ""
 
 

@@ -14,6 +14,7 @@ from typing import Protocol
 
 import grpc
 
+from coordinator.common.config.addresses import split_address
 from coordinator.local.daemons import Daemon
 
 WRITE_TIMEOUT_S = 30.0
@@ -92,11 +93,11 @@ class Load:
         """Wait until the member listens, then open a new connection, since the old one may be in backoff."""
         if member_id in self._writers:
             await self._writers.pop(member_id).close()
-        host, _, port = self.system.addresses[member_id].rpartition(":")
+        host, port = split_address(self.system.addresses[member_id])
         give_up_at_s = time.monotonic() + READY_TIMEOUT_S
         while True:
             try:
-                _, stream = await asyncio.open_connection(host, int(port))
+                _, stream = await asyncio.open_connection(host, port)
                 stream.close()
                 break
             except OSError:

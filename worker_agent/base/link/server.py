@@ -273,8 +273,7 @@ class LinkServer(link_pb2_grpc.LinkServiceServicer):
         self._tasks.spawn(self._shake_hands(connection, address))
 
     async def _shake_hands(self, connection: socket.socket, address: str) -> None:
-        host, _, port = address.rpartition(":")
-        link = ServerLink(self, f"ipv{6 if ':' in host else 4}:{join_address(host, int(port))}")  # As gRPC names it.
+        link = ServerLink(self, f"ipv{6 if address.startswith('[') else 4}:{address}")  # As gRPC names it.
         context = self.credentials.loaded.server_context if self.credentials else None
         try:
             async with asyncio.timeout(HANDSHAKE_S):

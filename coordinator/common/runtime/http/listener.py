@@ -209,7 +209,7 @@ class HttpListener:
             with each, suppress(OSError):  # Closing would reset the connections that the kernel has accepted.
                 for _ in range(BACKLOG if self._runner else 0):
                     accepted, remote = each.accept()
-                    self._accept(accepted, f"{remote[0]}:{remote[1]}")
+                    self._accept(accepted, join_address(remote[0], remote[1]))
         if runner := self._runner:
             self._runner = None
             await self._finish_reading()

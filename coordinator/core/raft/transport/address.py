@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from coordinator.common.model.errors import ConfigError
+from coordinator.common.config.addresses import split_address
+from coordinator.common.model.errors import ConfigError, InvalidRequest
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,7 +19,7 @@ class PeerAddress:
 
 def parse_address(id: str, address: str) -> PeerAddress:
     """Parse "host:port", with an IPv6 host in brackets. Raises ConfigError if malformed."""
-    host, _, port = address.rpartition(":")
-    if not host or not port.isdigit() or not 0 <= int(port) <= 65535:
-        raise ConfigError([f"peer address {address!r} of master {id} is not host:port"])
-    return PeerAddress(id, host.strip("[]"), int(port))
+    try:
+        return PeerAddress(id, *split_address(address))
+    except InvalidRequest as error:
+        raise ConfigError([f"peer address of master {id}: {error}"]) from None

@@ -13,6 +13,7 @@ from typing import Protocol, cast
 from pysyncobj.node import Node
 
 from coordinator.api.v1 import peer_pb2
+from coordinator.common.config.addresses import join_address
 from coordinator.common.tls.certificates import Identity
 from coordinator.common.tls.tls import peer_identity, reason_of
 from coordinator.core.raft.transport.frames import (
@@ -111,7 +112,7 @@ class PeerLink(asyncio.Protocol):
     def name(self) -> str:
         """The remote end, formatted for logs."""
         peername = self.transport.get_extra_info("peername") if self.transport else None
-        address = f"{peername[0]}:{peername[1]}" if isinstance(peername, tuple) else "an unknown address"
+        address = join_address(peername[0], peername[1]) if isinstance(peername, tuple) else "an unknown address"
         peer_id = self.peer.id if self.peer else self._dialled_id
         return f"{peer_id} at {address}" if peer_id else address
 

@@ -40,6 +40,7 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from coordinator.api.v1 import peer_pb2
+from coordinator.common.config.addresses import join_address
 from coordinator.common.model.errors import OTHER_VERSION_ADVICE, ConfigError
 from coordinator.common.runtime.backoff import Backoff
 from coordinator.common.runtime.shielding import shield
@@ -161,7 +162,8 @@ class PeerTransport(Transport):  # type: ignore[misc]
         try:
             self._listeners = await listen(own.host, own.port)
         except OSError as error:
-            problem = f"peer port {own.host}:{own.port} of master {own.id} cannot be used: {error.strerror or error}"
+            address = join_address(own.host, own.port)
+            problem = f"peer port {address} of master {own.id} cannot be used: {error.strerror or error}"
             raise ConfigError([f"{problem}; free the port or change peer_address or peer_bind"]) from None
 
     async def open(self) -> None:
@@ -293,7 +295,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
                     problem = "peer closed the connection without a hello; see its log for the reason"
                     backoff.delay_s_max = REFUSED_S_MAX
             if problem and problem != last_problem:
-                remote = f"master {peer.id} at {peer.host}:{peer.port}"
+                remote = f"master {peer.id} at {join_address(peer.host, peer.port)}"
                 log.warning("%s: cannot connect to %s: %s", self.self_id, remote, problem)
                 last_problem = problem
             await asyncio.sleep(backoff.next_s())

@@ -15,6 +15,7 @@ import click
 
 from coordinator.api.conversion import to_proto
 from coordinator.api.v1.catalog_pb2 import Catalog
+from coordinator.common.config.addresses import check_address, join_address, split_address
 from coordinator.common.console.output import echo, multiline
 from coordinator.common.console.session import Group, Session, pass_session
 from coordinator.common.console.structure import Plain
@@ -38,10 +39,11 @@ class _ProxyOptions(TypedDict):
 
 
 def _parse_listen(context: click.Context, parameter: click.Parameter, value: str) -> str:
-    match = re.fullmatch(r"(?:([\w.-]*|\[[0-9a-fA-F:]+\]):)?(\d{1,5})", value, re.ASCII)
-    if match is None or not 1 <= int(match[2]) <= 65_535:
+    port = value.removeprefix(":")
+    address = value if ":" in port else f"0.0.0.0:{port}"
+    if check_address(address, allow_wildcard=True) or "%" in address:  # An IPv6 zone can be any text.
         raise click.BadParameter(f"{value!r} is not an address; use PORT or HOST:PORT")
-    return f"{match[1] or '0.0.0.0'}:{match[2]}"
+    return join_address(*split_address(address))
 
 
 def _parse_networks(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:

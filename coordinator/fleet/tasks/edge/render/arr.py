@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from coordinator.common.config.addresses import bracketed, split_address
 from coordinator.common.model.errors import InvalidRequest
 from coordinator.fleet.tasks.edge.model import Edge
 from coordinator.fleet.tasks.edge.render.common import NOTICE, indent
@@ -13,14 +14,14 @@ def render_arr(edge: Edge) -> str:
         raise InvalidRequest("ARR supports neither --certificate nor gateway_tls; set up HTTPS in the IIS site binding")
     servers: dict[str, str] = {}
     for backend in edge.backends:
-        host, _, port = backend.address.rpartition(":")
+        host, port = split_address(backend.address)
         if host in servers:
             raise InvalidRequest(
                 f"ARR identifies servers by host, and several gateways use {host}; "
                 "give each gateway_address its own host name or IP address, such as 127.0.0.2"
             )
         routing = f'<applicationRequestRouting httpPort="{port}" weight="{backend.weight}" />'
-        servers[host] = f'<server address="{host}" enabled="true">{routing}</server>'
+        servers[host] = f'<server address="{bracketed(host)}" enabled="true">{routing}</server>'
     return f"""\
 <!-- {NOTICE} Merge these sections into applicationHost.config. Not tested on IIS. -->
 <configuration>
@@ -39,7 +40,7 @@ def render_arr(edge: Edge) -> str:
       <globalRules>
         <rule name="agents" stopProcessing="true">
           <match url=".*" />
-          <conditions><add input="{{SERVER_PORT}}" pattern="^{edge.listen.rpartition(":")[2]}$" /></conditions>
+          <conditions><add input="{{SERVER_PORT}}" pattern="^{split_address(edge.listen)[1]}$" /></conditions>
           <action type="Rewrite" url="http://agents/{{R:0}}" />
         </rule>
       </globalRules>

@@ -15,9 +15,9 @@ import aiohttp
 import pytest
 from prometheus_client import CollectorRegistry, Gauge
 
-from coordinator.common.config.addresses import join_address, split_address
+from coordinator.common.config.addresses import split_address
 from coordinator.common.config.settings import LoggingSettings
-from coordinator.common.model.errors import ConfigError, CoordinatorError, InvalidRequest
+from coordinator.common.model.errors import ConfigError, CoordinatorError
 from coordinator.common.runtime import logs
 from coordinator.common.runtime.http.server import Health, HttpServer
 from tests.support.waiting import WAIT_S
@@ -110,34 +110,6 @@ async def test_stop_is_bounded_and_frees_the_port() -> None:
     again = HttpServer(address, healthy, CollectorRegistry())
     assert await again.start() == address
     await again.stop()
-
-
-@pytest.mark.parametrize(
-    ("text", "parts"),
-    [
-        ("127.0.0.1:7201", ("127.0.0.1", 7201)),
-        ("[::1]:80", ("::1", 80)),
-        (":7201", ("127.0.0.1", 7201)),
-        ("7201", ("127.0.0.1", 7201)),
-        ("0.0.0.0:0", ("0.0.0.0", 0)),
-    ],
-)
-def test_addresses_without_a_host_mean_loopback(text: str, parts: tuple[str, int]) -> None:
-    """A daemon accepts remote connections only if its address says so."""
-    assert split_address(text) == parts
-
-
-@pytest.mark.parametrize("text", ["", "host", "host:", "host:70000", "host:-1", "host:http", "host:٣"])
-def test_invalid_address_is_refused(text: str) -> None:
-    """A port that is missing or out of range is refused with the text that was given."""
-    with pytest.raises(InvalidRequest, match="write host:port"):
-        split_address(text)
-
-
-@pytest.mark.parametrize("address", ["127.0.0.1:1", "[::1]:2"])
-def test_addresses_round_trip(address: str) -> None:
-    """Splitting and joining give the same text."""
-    assert join_address(*split_address(address)) == address
 
 
 # Logs

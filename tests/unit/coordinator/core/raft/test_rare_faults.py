@@ -249,7 +249,7 @@ def test_a_command_that_is_too_large_is_refused() -> None:
 
 
 def test_a_peer_address_needs_a_port() -> None:
-    with pytest.raises(ConfigError, match="is not host:port"):
+    with pytest.raises(ConfigError, match="master m1: invalid address"):
         parse_address("m1", "example.com")
 
 
