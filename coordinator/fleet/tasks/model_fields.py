@@ -10,6 +10,7 @@ from typing import Any
 from coordinator.fleet.tasks.payloads import to_json, to_plain
 
 SCALARS = frozenset({str, int, float, bool, type(None)})
+_EMPTY_FACTORIES = (list, dict, set, frozenset, tuple)
 
 
 def is_model(value: object) -> bool:
@@ -22,11 +23,33 @@ def is_root_model(value: object) -> bool:
     return getattr(type(value), "__pydantic_root_model__", False)
 
 
-def holds_default(model: Any, name: str) -> bool:
-    """Return whether a model's field equals its default. A default that is new each time, such as an id, never does."""
-    values = vars(model)
-    default = type(model).model_fields[name].get_default(call_default_factory=True, validated_data=values)
-    return (values.get(name) == default) is True  # An array does not compare to a bool.
+def has_fields(value: object) -> bool:
+    """Return whether a value is an instance of a dataclass or a pydantic model."""
+    return hasattr(type(value), "__dataclass_fields__") or hasattr(type(value), "__pydantic_fields__")
+
+
+def holds_default(owner: Any, name: str, *, is_exact: bool = False) -> bool:
+    """Return whether a field equals its default. A default that is new each time, such as an id, never does.
+
+    Args:
+        owner: A model, or with `is_exact` also a dataclass.
+        is_exact: Also compare the types, and call no factory of the app, which may count or draw a random number.
+            A step's digest needs that. A value that was read from JSON does not: a default of 0 may have become 0.0.
+    """
+    declaration = getattr(type(owner), "__pydantic_fields__", {}).get(name) or owner.__dataclass_fields__[name]
+    # A model's deprecated field warns when it is read as an attribute.
+    value = vars(owner).get(name) if is_model(owner) else getattr(owner, name, None)
+    if is_exact:
+        factory = declaration.default_factory
+        default = factory() if factory in _EMPTY_FACTORIES else declaration.default
+        if type(value) is not type(default):
+            return False
+    else:
+        default = declaration.get_default(call_default_factory=True, validated_data=vars(owner))
+    try:
+        return (value == default) is True  # An array does not compare to a bool.
+    except ValueError:  # Arrays of different shapes do not compare at all.
+        return False
 
 
 def field_values(value: Any) -> dict[str, Any]:
@@ -62,13 +85,18 @@ def in_json_order(members: set[Any] | frozenset[Any]) -> list[Any]:
     return sorted(members, key=lambda each: to_json(to_plain(each, converts_keys=True, unknown=str)))
 
 
-def inner_values(value: Any) -> dict[str, Any]:
-    """Return the items or fields of a value by their keys or indexes in its JSON. Scalars are left out."""
+def inner_values(value: Any, *, by_name: bool = False) -> dict[str, Any]:
+    """Return the items or fields of a value by their keys or indexes in its JSON. Scalars are left out.
+
+    Args:
+        by_name: Use the names of fields in place of their aliases, and `str` of a dictionary's keys.
+    """
     if isinstance(value, Mapping):
-        return {item_key(key): each for key, each in value.items() if type(each) not in SCALARS}
+        key_of = str if by_name else item_key
+        return {key_of(key): each for key, each in value.items() if type(each) not in SCALARS}
     if isinstance(value, set | frozenset) and not SCALARS.issuperset(map(type, value)):
         value = in_json_order(value)
     if isinstance(value, list | tuple | deque):
         return {str(index): each for index, each in enumerate(value) if type(each) not in SCALARS}
-    fields = field_values(value)
-    return {field_keys(value, name)[0]: each for name, each in fields.items() if type(each) not in SCALARS}
+    fields = {name: each for name, each in field_values(value).items() if type(each) not in SCALARS}
+    return fields if by_name else {field_keys(value, name)[0]: each for name, each in fields.items()}

@@ -101,27 +101,33 @@ def load_with_unset(joined: str, decode: Callable[[str], Any] = json.loads) -> A
     return mark_unset(value, unset, plain=None if decode is json.loads else json.loads(text))
 
 
-def find_unset(value: Any, enclosing: tuple[int, ...] = ()) -> dict[str, Any]:
+def find_unset(
+    value: Any, enclosing: tuple[int, ...] = (), *, by_name: bool = False, is_strict: bool = True
+) -> dict[str, Any]:
     """Return the unset fields of the models at any depth of a value.
 
     Args:
         enclosing: The ids of the objects around it. A model's serializer may hide a cycle from its JSON.
+        by_name: Return the form for arguments, which has no aliases, and a level for the root of a `RootModel`.
+        is_strict: False leaves out sets, deques and a `ModelDict`'s own keys. See `arguments_to_json`.
     """
     if type(value) in SCALARS or id(value) in enclosing:
         return {}
+    if not is_strict and isinstance(value, set | frozenset | deque):
+        return {}
     enclosing = (*enclosing, id(value))
-    if is_root_model(value):
-        return find_unset(value.root, enclosing)
+    if not by_name and is_root_model(value):
+        return find_unset(value.root, enclosing, is_strict=is_strict)
     unset: dict[str, Any] = {}
-    for key, each in inner_values(value).items():
-        inner = find_unset(each, enclosing)
+    for key, each in inner_values(value, by_name=by_name).items():
+        inner = find_unset(each, enclosing, by_name=by_name, is_strict=is_strict)
         if inner:
             unset[key] = inner
-    if isinstance(value, ModelDict):
+    if isinstance(value, ModelDict) and is_strict:
         unset.update({key: True for key in value if key in value.unset_keys})
     elif is_model(value):
         names = [name for name in type(value).model_fields if name not in value.model_fields_set]
-        unset.update({field_keys(value, name)[0]: True for name in names})
+        unset.update({name if by_name else field_keys(value, name)[0]: True for name in names})
     return unset
 
 

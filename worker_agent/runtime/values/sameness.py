@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 from pydantic import BaseModel
 
 from coordinator.fleet.tasks.losses import lost_objects, named_zone, private_data
-from worker_agent.runtime.values.stored_classes import SCALARS
+from coordinator.fleet.tasks.model_fields import SCALARS
 
 
 def is_equal(restored: Any, value: Any) -> bool:

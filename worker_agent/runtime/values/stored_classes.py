@@ -20,9 +20,9 @@ from pydantic import AnyUrl, BaseModel
 
 from coordinator.common.feature_list import resolve
 from coordinator.fleet.tasks.losses import excluded_values, lost_objects, private_data, private_objects, refuses_losses
+from coordinator.fleet.tasks.model_fields import SCALARS
 from worker_agent.runtime.values.field_changes import RenamedField, follow_renames
 
-SCALARS = frozenset({str, int, float, bool, type(None)})
 _STORED_PACKAGES = {"coordinator.fleet": "coordinator.features"}
 """The stored name of each of our packages or modules that has moved, by its present name.
 

@@ -20,9 +20,10 @@ from typing import Any, NamedTuple
 
 from coordinator.fleet.tasks.entry_details import Role
 from coordinator.fleet.tasks.json_budget import OverBudget, limited
+from coordinator.fleet.tasks.model_fields import has_fields
 from coordinator.fleet.tasks.payloads import to_plain
 from coordinator.fleet.tasks.unset_fields import ModelDict
-from worker_agent.runtime.values.default_fields import find_default_fields, has_fields
+from worker_agent.runtime.values.default_fields import find_default_fields
 
 _ENCODER = json.JSONEncoder(sort_keys=True)
 _MODEL_MODULES = re.compile(r"(openai|anthropic)\.resources\..*(completions|responses|embeddings|messages\.messages)")
