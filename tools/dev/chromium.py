@@ -6,14 +6,12 @@ takes the current version for the machine's own release, with whichever dependen
 
 from __future__ import annotations
 
-import os
 import shutil
-import tempfile
 from pathlib import Path
 
 from filelock import FileLock
 
-from tools.dev.debian_package import APT_CONFIGURATION, PackageError, run_command
+from tools.dev.debian_package import download, install_directory, run_command
 from tools.dev.environment import cache_directory
 
 _LAUNCHER = """\
@@ -37,32 +35,14 @@ def install(*, headless: bool = True) -> Path:
     if on_path := shutil.which(package):
         return Path(on_path)
     target = cache_directory() / package
-    try:
-        target.parent.mkdir(parents=True, exist_ok=True)
-        with FileLock(f"{target}.lock"):
-            if not target.exists():
-                with tempfile.TemporaryDirectory(prefix=".chromium-", dir=target.parent) as scratch:
-                    os.rename(_fetch(package, Path(scratch)), target)
-    except OSError as error:
-        raise PackageError(f"cannot install into {target}: {error}; add {package} to PATH") from None
+    install_directory(package, target, lambda scratch: _fetch(package, scratch), FileLock(f"{target}.lock"))
     return target / "chromium"
 
 
 def _fetch(package: str, scratch: Path) -> Path:
     """Download and unpack the packages, and return their directory."""
-    for name in ("state/lists/partial", "cache/archives/partial"):
-        (scratch / name).mkdir(parents=True)
-    shutil.copy("/var/lib/dpkg/status", scratch / "state")
-    machine_sources = 'Dir::Etc::SourceList "sources.list";\nDir::Etc::SourceParts "sources.list.d";\n'
-    (scratch / "apt.conf").write_text(APT_CONFIGURATION.format(scratch=scratch) + machine_sources)
-    apt = ["apt-get", "-c", str(scratch / "apt.conf"), "-qy"]
-    run_command([*apt, "update"], scratch)
     # Chromium reads its data files from its own directory, so it needs them here even if the machine has them.
-    download = [*apt, "install", "--download-only", "--no-install-recommends", "--reinstall"]
-    run_command([*download, package, "chromium-common"], scratch)
-    root = scratch / "package"
-    for archive in sorted(scratch.glob("cache/archives/*.deb")):
-        run_command(["dpkg", "-x", str(archive), str(root)], scratch)
+    root = download([package, "chromium-common"], scratch)
     patterns = ("lib/*-linux-*", "usr/lib/*-linux-*", "usr/lib/*-linux-*/pulseaudio", "usr/lib/chromium")
     libraries = ":".join(f"$root/{path.relative_to(root)}" for pattern in patterns for path in root.glob(pattern))
     (root / "fonts.conf").write_text(_FONTS)

@@ -12,7 +12,8 @@ import re
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -23,8 +24,6 @@ KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 COMMAND_TIMEOUT_S = 300.0
 
 APT_CONFIGURATION = """\
-Dir::Etc::SourceList "{scratch}/sources.list";
-Dir::Etc::SourceParts "-";
 Dir::State "{scratch}/state";
 Dir::State::Lists "{scratch}/state/lists";
 Dir::State::status "{scratch}/state/status";
@@ -36,6 +35,11 @@ Acquire::Languages "none";
 #clear APT::Update::Post-Invoke-Success;
 """
 """Applied on top of the system configuration: keeps its proxies and drops its hooks, which may modify its caches."""
+ONE_MIRROR_CONFIGURATION = """\
+Dir::Etc::SourceList "{scratch}/sources.list";
+Dir::Etc::SourceParts "-";
+APT::Update::Error-Mode "any";
+"""
 
 
 class PackageError(InstallError):
@@ -117,24 +121,61 @@ def install(package: Package) -> Path:
     found = find(package)
     if found is not None:
         return found
+    install_directory(package.title, package.directory, lambda scratch: _fetch(package, scratch))
+    return package.cached
+
+
+def install_directory(
+    title: str, target: Path, fetch: Callable[[Path], Path], lock: AbstractContextManager[object] | None = None
+) -> None:
+    """Create a directory of the cache, unless it exists. Raises PackageError.
+
+    Args:
+        fetch: Builds the directory inside the scratch directory that it is given, and returns it.
+        lock: Keeps concurrent installations from all downloading.
+    """
     for program in ("apt-get", "dpkg"):
-        if shutil.which(program) is None:
-            raise PackageError(f"{program} not found; install {package.title} and add it to PATH")
-    sources = machine_sources()
-    if not sources:
-        raise PackageError(f"no Debian mirror in the sources of {APT_DIRECTORY}; put `{package.program}` on the PATH")
-    target = package.directory
+        if not target.exists() and shutil.which(program) is None:
+            raise PackageError(f"{program} not found; install {title} and add it to PATH")
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(prefix=f".{target.name}-", dir=target.parent) as scratch:
-            _fetch(package, sources, Path(scratch))
-            # A concurrent installation may have finished first.
-            if not target.exists():
-                os.rename(Path(scratch) / "package", target)
+        with lock or nullcontext():
+            if target.exists():
+                return
+            with tempfile.TemporaryDirectory(prefix=f".{target.name}-", dir=target.parent) as scratch:
+                unpacked = fetch(Path(scratch))
+                if not target.exists():  # Without a lock, another installation may have finished first.
+                    os.rename(unpacked, target)
     except OSError as error:
-        where = error.filename or target
-        raise PackageError(f"cannot write {where}: {error.strerror}; set XDG_CACHE_HOME") from None
-    return package.cached
+        raise PackageError(f"cannot write {error.filename or target}: {error.strerror}; set XDG_CACHE_HOME") from None
+
+
+def download(names: list[str], scratch: Path, source_line: str = "") -> Path:
+    """Download and unpack packages in `scratch`, and return the directory of their files. Raises PackageError.
+
+    Args:
+        source_line: The only source to use, in apt's one-line format. Without it, the packages are those of the
+            machine's own release, and come with the dependencies that the machine lacks.
+    """
+    for name in ("state/lists/partial", "cache/archives/partial"):
+        (scratch / name).mkdir(parents=True, exist_ok=True)
+    if source_line:
+        (scratch / "state" / "status").touch()
+        (scratch / "sources.list").write_text(source_line)
+        configuration = APT_CONFIGURATION + ONE_MIRROR_CONFIGURATION
+        command = ["download"]
+    else:
+        shutil.copy("/var/lib/dpkg/status", scratch / "state")
+        configuration = APT_CONFIGURATION
+        command = ["install", "--download-only", "--no-install-recommends", "--reinstall"]
+    (scratch / "apt.conf").write_text(configuration.format(scratch=scratch))
+    apt = ["apt-get", "-c", str(scratch / "apt.conf"), "-qy"]
+    run_command([*apt, "update"], scratch)
+    run_command([*apt, *command, *names], scratch)
+    unpacked = scratch / "package"
+    for archive in sorted([*scratch.glob("*.deb"), *scratch.glob("cache/archives/*.deb")]):
+        run_command(["dpkg", "-x", str(archive), str(unpacked)], scratch)
+    return unpacked
 
 
 @dataclass(frozen=True)
@@ -218,24 +259,24 @@ def machine_sources(directory: Path = APT_DIRECTORY) -> list[AptSource]:
     return sorted(unique.values(), key=lambda source: not source.uri.rstrip("/").endswith("/debian"))
 
 
-def _fetch(package: Package, sources: list[AptSource], scratch: Path) -> None:
-    """Unpack the package into `scratch/package`, from the first mirror that has it."""
-    failure = PackageError("no mirror is configured")
-    for source in sources:
+def _fetch(package: Package, scratch: Path) -> Path:
+    """Unpack the package from the first mirror that has it, and return its directory."""
+    names = [f"{package.name}={package.epoch}{package.version}*", *package.libraries]
+    failure = PackageError(f"no Debian mirror in the sources of {APT_DIRECTORY}; put `{package.program}` on the PATH")
+    for source in machine_sources():
         try:
-            _download(package, source, scratch)
+            unpacked = download(names, scratch, _source_line(source, package.suite, scratch))
             break
         except PackageError as error:
             failure = error
     else:
         wanted = f"{package.title} {package.version} ({package.suite})"
         raise PackageError(f"cannot download {wanted} from any configured mirror: {failure}")
-    for archive in sorted(scratch.glob("*.deb")):
-        run_command(["dpkg", "-x", str(archive), str(scratch / "package")], scratch)
-    binary = scratch / "package" / package.program_directory / package.program
-    output = run_command([str(binary), package.version_argument], scratch, _environment(scratch / "package"))
+    binary = unpacked / package.program_directory / package.program
+    output = run_command([str(binary), package.version_argument], scratch, _environment(unpacked))
     if package.version not in output:
         raise PackageError(f"expected {package.title} {package.version}, found {output.splitlines()[:1]}")
+    return unpacked
 
 
 def _environment(unpacked: Path) -> dict[str, str]:
@@ -244,11 +285,8 @@ def _environment(unpacked: Path) -> dict[str, str]:
     return {"LD_LIBRARY_PATH": ":".join(found)} if found else {}
 
 
-def _download(package: Package, source: AptSource, scratch: Path) -> None:
-    """Download the package's archives into `scratch`."""
-    for name in ("state/lists/partial", "cache/archives/partial"):
-        (scratch / name).mkdir(parents=True, exist_ok=True)
-    (scratch / "state" / "status").touch()
+def _source_line(source: AptSource, suite: str, scratch: Path) -> str:
+    """Return apt's line for a release on a mirror. An inline key is written to `scratch`."""
     signed_by = source.signed_by or (str(KEYRING) if KEYRING.is_file() else "")
     if "-----BEGIN" in signed_by:
         # In an inline key, a single dot represents an empty line.
@@ -258,11 +296,7 @@ def _download(package: Package, source: AptSource, scratch: Path) -> None:
     options = [f"signed-by={','.join(signed_by.split())}"] if signed_by else []
     options += ["trusted=yes"] if source.trusted else []
     brackets = f"[{' '.join(options)}] " if options else ""
-    (scratch / "sources.list").write_text(f"deb {brackets}{source.uri} {package.suite} main\n")
-    (scratch / "apt.conf").write_text(APT_CONFIGURATION.format(scratch=scratch))
-    apt = ["apt-get", "-c", str(scratch / "apt.conf"), "-q"]
-    run_command([*apt, "-o", "APT::Update::Error-Mode=any", "update"], scratch)
-    run_command([*apt, "download", f"{package.name}={package.epoch}{package.version}*", *package.libraries], scratch)
+    return f"deb {brackets}{source.uri} {suite} main\n"
 
 
 def run_command(arguments: list[str], directory: Path, environment: Mapping[str, str] | None = None) -> str:
