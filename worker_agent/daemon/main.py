@@ -178,7 +178,8 @@ def main(
             settings = share.settings(worker_id, first=settings)
         raise_open_file_limit()
         source = Path(config.data_directory).with_name("join.json") if join else config_path
-        end = _run(config, settings, accept_cluster, load_config, source, env_file, share=share)
+        running = _run_agent(config, settings, accept_cluster, load_config, source, env_file, share=share)
+        end = asyncio.run(running, loop_factory=new_event_loop)
     except (CoordinatorError, OSError) as error:
         fail("worker-agent", str(error))
     except Exception as error:
@@ -237,20 +238,6 @@ def _with_certified_constraints(config: ClusterConfig, settings: WorkerSettings)
     if settings.stateless:
         _log.warning("this stateless worker's certificate can reach all user state; issue one with --role instance")
     return settings
-
-
-def _run(
-    config: ClusterConfig,
-    settings: WorkerSettings,
-    accept_cluster: str,
-    load_config: _LoadConfig,
-    source: Path | None,
-    env_file: EnvironmentFile | None,
-    *,
-    share: MachineShare | None,
-) -> End:
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        return runner.run(_run_agent(config, settings, accept_cluster, load_config, source, env_file, share=share))
 
 
 async def _run_agent(

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import json
 import os
-import secrets
-import socket
 import stat
-import threading
 import zlib
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
+
+from coordinator.local.token_listener import TokenListener
 
 COMPARED_BYTES_MAX = 1 << 20
 """Up to this size, the content counts. A program that the import runs may write the same file again at each reload."""
@@ -25,12 +25,10 @@ class DataFiles:
     """Create it before the workers start, and give their handler processes `endpoint`."""
 
     def __init__(self) -> None:
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self._token = secrets.token_hex(16)
-        self.endpoint = f"{self._listener.getsockname()[1]}:{self._token}"
         self._fingerprints: dict[str, int | None] = {}
         self._written: set[str] = set()
-        threading.Thread(target=self._accept, daemon=True).start()
+        self._listener = TokenListener(self._read)
+        self.endpoint = self._listener.endpoint
 
     def poll(self) -> bool:
         """Return whether a file has been edited, created or removed since the last call."""
@@ -45,19 +43,12 @@ class DataFiles:
         """Stop listening."""
         self._listener.close()
 
-    def _accept(self) -> None:
-        with suppress(OSError):
-            while True:
-                threading.Thread(target=self._read, args=self._listener.accept()[:1], daemon=True).start()
-
-    def _read(self, process: socket.socket) -> None:
-        with suppress(OSError, ValueError), process, process.makefile("rb") as lines:
-            if secrets.compare_digest(lines.readline(100).strip(), self._token.encode()):
-                path, is_write = json.loads(lines.readline())
-                if is_write:
-                    self._written.add(path)
-                else:
-                    self._fingerprints.setdefault(path, _fingerprint(path))
+    def _read(self, lines: Iterator[bytes]) -> None:
+        path, is_write = json.loads(next(lines, b""))
+        if is_write:
+            self._written.add(path)
+        else:
+            self._fingerprints.setdefault(path, _fingerprint(path))
 
 
 def _fingerprint(path: str) -> int | None:

@@ -7,16 +7,15 @@ only queue the lines. The main thread prints them, so that Ctrl-C works even if 
 from __future__ import annotations
 
 import json
-import secrets
-import socket
-import threading
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from queue import Empty, Full, Queue
 from typing import NoReturn
 
 from coordinator.common.console.output import echo, multiline
 from coordinator.local.local_cluster import LocalCluster
+from coordinator.local.token_listener import TokenListener
 
 LINES_MAX = 1_000
 IDLE_S = 0.5
@@ -27,12 +26,10 @@ class Terminal:
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self._token = secrets.token_hex(16)
-        self.endpoint = f"{self._listener.getsockname()[1]}:{self._token}"
         self._lines: Queue[str] = Queue(LINES_MAX)
         self._is_muted = False
-        threading.Thread(target=self._accept, daemon=True).start()
+        self._listener = TokenListener(self._read)
+        self.endpoint = self._listener.endpoint
 
     def say(self, text: str, prefix: str = "") -> None:
         """Queue a message. It waits while the queue is full, so the main thread must not call it."""
@@ -65,17 +62,10 @@ class Terminal:
         self.mute()
         self._listener.close()
 
-    def _accept(self) -> None:
-        with suppress(OSError):
-            while True:
-                threading.Thread(target=self._read, args=self._listener.accept()[:1], daemon=True).start()
-
-    def _read(self, worker: socket.socket) -> None:
-        with suppress(OSError, ValueError), worker, worker.makefile("rb") as lines:
-            if secrets.compare_digest(lines.readline(100).strip(), self._token.encode()):
-                for line in lines:
-                    message = json.loads(line)
-                    self.say(message["text"], f"[{message['source']}] ")
+    def _read(self, lines: Iterator[bytes]) -> None:
+        for line in lines:
+            message = json.loads(line)
+            self.say(message["text"], f"[{message['source']}] ")
 
 
 def _stamp(text: str, prefix: str) -> str:

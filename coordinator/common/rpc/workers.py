@@ -11,7 +11,8 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import grpc
 from grpc import aio
@@ -28,7 +29,11 @@ from coordinator.common.tls.certificates import Role
 from coordinator.common.tls.credentials import Credentials, open_channel
 
 if TYPE_CHECKING:
-    from coordinator.api.v1 import dispatch_pb2_grpc, launch_pb2_grpc, quota_pb2_grpc, schedule_pb2_grpc, task_pb2_grpc
+    from coordinator.api.v1.dispatch_pb2_grpc import DispatchServiceAsyncStub
+    from coordinator.api.v1.launch_pb2_grpc import LaunchServiceAsyncStub
+    from coordinator.api.v1.quota_pb2_grpc import QuotaServiceAsyncStub
+    from coordinator.api.v1.schedule_pb2_grpc import ScheduleServiceAsyncStub
+    from coordinator.api.v1.task_pb2_grpc import TaskServiceAsyncStub
 
 CONNECT_TIMEOUT_S = 1.5
 DOUBT_S = 0.25
@@ -46,6 +51,16 @@ class InProcessWorker(NamedTuple):
     address: str
     ask: Callable[[state_pb2.Operation, float, int, int], asyncio.Future[Any]]
     """Submits `(operation, timeout_s, shard_id, epoch)` and returns a future for the response, like `Pipeline.ask`."""
+
+
+def _stub(service: str, *, may_reroute: bool) -> cached_property[Any]:
+    """Declare a stub that is imported on first use, so that a program loads only the services that it calls."""
+
+    def create(link: WorkerLink) -> Any:
+        module = import_module(f"coordinator.api.v1.{service.lower()}_pb2_grpc")
+        return getattr(module, f"{service}ServiceStub")(link.direct if may_reroute else link.channel)
+
+    return cached_property(create)
 
 
 @dataclass(eq=False)
@@ -68,42 +83,11 @@ class WorkerLink:
     is_bypassed: bool = False
     """Whether this connection stopped responding and was replaced by one relayed through another worker."""
 
-    # Each stub is imported on first use, so that a program loads only the messages of the services that it calls.
-
-    @cached_property
-    def launches(self) -> launch_pb2_grpc.LaunchServiceAsyncStub:
-        """The service of cron launches."""
-        from coordinator.api.v1.launch_pb2_grpc import LaunchServiceStub
-
-        return LaunchServiceStub(self.channel)
-
-    @cached_property
-    def tasks(self) -> task_pb2_grpc.TaskServiceAsyncStub:
-        """The service of tasks."""
-        from coordinator.api.v1.task_pb2_grpc import TaskServiceStub
-
-        return TaskServiceStub(self.direct)
-
-    @cached_property
-    def dispatch(self) -> dispatch_pb2_grpc.DispatchServiceAsyncStub:
-        """The dispatcher's service."""
-        from coordinator.api.v1.dispatch_pb2_grpc import DispatchServiceStub
-
-        return DispatchServiceStub(self.direct)
-
-    @cached_property
-    def quotas(self) -> quota_pb2_grpc.QuotaServiceAsyncStub:
-        """The service of quotas."""
-        from coordinator.api.v1.quota_pb2_grpc import QuotaServiceStub
-
-        return QuotaServiceStub(self.direct)
-
-    @cached_property
-    def schedules(self) -> schedule_pb2_grpc.ScheduleServiceAsyncStub:
-        """The service of schedules."""
-        from coordinator.api.v1.schedule_pb2_grpc import ScheduleServiceStub
-
-        return ScheduleServiceStub(self.channel)
+    launches: ClassVar[cached_property[LaunchServiceAsyncStub]] = _stub("Launch", may_reroute=False)
+    tasks: ClassVar[cached_property[TaskServiceAsyncStub]] = _stub("Task", may_reroute=True)
+    dispatch: ClassVar[cached_property[DispatchServiceAsyncStub]] = _stub("Dispatch", may_reroute=True)
+    quotas: ClassVar[cached_property[QuotaServiceAsyncStub]] = _stub("Quota", may_reroute=True)
+    schedules: ClassVar[cached_property[ScheduleServiceAsyncStub]] = _stub("Schedule", may_reroute=False)
 
     def ask(self, request: Message, timeout_s: float, shard_id: int, epoch: int) -> Any:
         """Start one attempt and return a cancellable awaitable. `epoch` is the shard's latest known epoch.

@@ -282,10 +282,7 @@ class Launcher:
     async def launch(self, dispatch: session_pb2.LaunchDispatch) -> None:
         """Accept or decline a dispatch without waiting for the run. A known token is only reported again."""
         key = key_of(dispatch.launch)
-        if self._stopping or self._require_results().is_refusing(key.token):
-            return
-        if (buffered := self._require_results().get_buffered(key.token)) is not None:
-            self._on_report(buffered)
+        if self._answer_if_settled(key):
             return
         run = self._runs.get(key.token)
         if run is not None:
@@ -305,6 +302,15 @@ class Launcher:
         run = CronRun(dispatch, key, self.outputs.begin(key), program, start_at)
         self._runs[key.token] = run
         self._tasks[key.token] = asyncio.create_task(self._run_and_release(run), name=f"launch {key.token}")
+
+    def _answer_if_settled(self, key: LaunchKey) -> bool:
+        """Return whether no message can change a launch any more. A result that is still buffered is reported again."""
+        if self._stopping or self._require_results().is_refusing(key.token):
+            return True
+        buffered = self._require_results().get_buffered(key.token)
+        if buffered is not None:
+            self._on_report(buffered)
+        return buffered is not None
 
     def _report_again(self, key: LaunchKey, entry: CronJournalEntry) -> None:
         """Report what became of an attempt that is only in the launch log."""
@@ -341,10 +347,7 @@ class Launcher:
     async def stop_launch(self, stop: session_pb2.LaunchStop) -> None:
         """Stop a launch or prevent it from starting, and report its outcome (again, if it had finished)."""
         key, reason = key_of(stop.token), stop.reason or "cancelled"
-        if self._stopping or self._require_results().is_refusing(key.token):
-            return
-        if (buffered := self._require_results().get_buffered(key.token)) is not None:
-            self._on_report(buffered)
+        if self._answer_if_settled(key):
             return
         run = self._runs.get(key.token)
         if run is not None:
