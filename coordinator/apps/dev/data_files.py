@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
-from coordinator.local.token_listener import TokenListener
+from coordinator.apps.dev.token_listener import TokenListener
 
 COMPARED_BYTES_MAX = 1 << 20
 """Up to this size, the content counts. A program that the import runs may write the same file again at each reload."""

@@ -13,9 +13,9 @@ from contextlib import suppress
 from queue import Empty, Full, Queue
 from typing import NoReturn
 
+from coordinator.apps.dev.token_listener import TokenListener
 from coordinator.common.console.output import echo, multiline
 from coordinator.local.local_cluster import LocalCluster
-from coordinator.local.token_listener import TokenListener
 
 LINES_MAX = 1_000
 IDLE_S = 0.5

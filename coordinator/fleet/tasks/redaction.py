@@ -16,10 +16,9 @@ def reason_for_reader(task: TaskInfo | records.TaskInfo) -> str:
     return "it waits for a signal" if task.wait.signals else task.waiting_summary
 
 
-def for_reader(task: TaskInfo) -> TaskInfo:
-    """Return what a reader's list shows of a task. A new field is hidden until it is named here."""
-    reason = reason_for_reader(task)
-    shown = TaskInfo(
+def status_of(task: TaskInfo) -> TaskInfo:
+    """Return the fields that every list shows, also a reader's. A new field is hidden until it is named here."""
+    return TaskInfo(
         id=task.id,
         name=task.name,
         user=task.user,
@@ -27,11 +26,8 @@ def for_reader(task: TaskInfo) -> TaskInfo:
         priority=task.priority,
         state=task.state,
         failures=task.failures,
-        attempts=task.attempts,
         attempts_max=task.attempts_max,
         cancel_requested=task.cancel_requested,
-        waiting_reason=reason,
-        waiting_summary=reason,
         is_paused=task.is_paused,
         outage_unix_ms=task.outage_unix_ms,
         sequence=task.sequence,
@@ -49,6 +45,13 @@ def for_reader(task: TaskInfo) -> TaskInfo:
         next_task_id=task.next_task_id,
         taker_id=task.taker_id,
     )
+
+
+def for_reader(task: TaskInfo) -> TaskInfo:
+    """Return what a reader's list shows of a task."""
+    shown = status_of(task)
+    shown.waiting_reason = shown.waiting_summary = reason_for_reader(task)
+    shown.attempts.extend(task.attempts)
     for attempt in shown.attempts:
         attempt.ClearField("error")
     if task.is_paused:

@@ -24,10 +24,9 @@ import msgspec
 
 from coordinator.fleet.tasks.differences import Difference
 from coordinator.fleet.tasks.model_fields import inner_values, is_model, is_root_model
-from coordinator.fleet.tasks.payloads import to_plain
 from coordinator.fleet.tasks.unset_fields import ModelDict, find_unset
 from worker_agent.runtime.replay.entries.identity import digest
-from worker_agent.runtime.values.field_changes import Leftover
+from worker_agent.runtime.values.field_changes import Leftover, plain_form
 
 Path = tuple[str | int, ...]
 """The keys and indexes that lead to a part of a JSON value."""
@@ -92,7 +91,7 @@ class TypedRead:
     def of(cls, value: Any, leftovers: list[Leftover]) -> TypedRead:
         """Take note of a value that has just been read."""
         by_id = {id(each.owner): each for each in leftovers}
-        nodes = list(_nodes(value, _plain(value)))
+        nodes = list(_nodes(value, plain_form(value)))
         read = cls([_origin_of(node, by_id.get(id(node.value))) for node in nodes])
         for node, origin in zip(nodes, read.origins, strict=True):
             read._objects[id(node.value)] = node.value, origin
@@ -117,7 +116,7 @@ class TypedRead:
 
     def leftovers_by_id(self, value: Any, *, is_strict: bool) -> dict[int, dict[str, Any]]:
         """Like `restore`, for another format than JSON: return the fields to add to each object, by its `id`."""
-        pairs = self._pair(value, _plain(value), fills_dicts=False, is_strict=is_strict)
+        pairs = self._pair(value, plain_form(value), fills_dicts=False, is_strict=is_strict)
         return {id(node.value): origin.leftovers for node, origin in pairs if origin.leftovers}
 
     def _pair(self, value: Any, plain: Any, *, fills_dicts: bool, is_strict: bool) -> list[tuple[_Node, Origin]]:
@@ -225,11 +224,11 @@ class _Pairing:
 
 def find_unwritten_keys(value: Any) -> Iterator[Leftover]:
     """Yield the undeclared keys of the `TypedDict`s inside models. A model reads them, but its JSON lacks them."""
-    for node in _nodes(value, _plain(value)):
+    for node in _nodes(value, plain_form(value)):
         if isinstance(node.value, dict):
             keys = [key for key in node.value if isinstance(key, str) and key not in node.fields]
             if keys:
-                yield Leftover(node.value, "dictionary", _plain(node.value), keys, missing=[])
+                yield Leftover(node.value, "dictionary", plain_form(node.value), keys, missing=[])
 
 
 def _nodes(value: Any, plain: Any, path: Path = ()) -> Iterator[_Node]:
@@ -244,10 +243,6 @@ def _nodes(value: Any, plain: Any, path: Path = ()) -> Iterator[_Node]:
         for key, part in inner_values(value).items():
             if key.isdecimal() and int(key) < len(plain):
                 yield from _nodes(part, plain[int(key)], (*path, int(key)))
-
-
-def _plain(value: Any) -> Any:
-    return to_plain(value, converts_keys=True, unknown=lambda _: None)
 
 
 def _origin_of(node: _Node, leftover: Leftover | None) -> Origin:

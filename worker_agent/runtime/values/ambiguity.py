@@ -12,7 +12,7 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic_core import PydanticCustomError, core_schema
 
-from coordinator.fleet.tasks.payloads import to_plain
+from worker_agent.runtime.values.field_changes import plain_form
 
 CLASS_KINDS = ("model", "dataclass", "typed-dict")
 _WRITTEN_AS = {
@@ -24,7 +24,6 @@ _WRITTEN_AS = {
     "bool": (),
 }
 _DEPTH_MAX = 3
-_plain = partial(to_plain, converts_keys=True, unknown=lambda _: None)
 _COLLECTIONS = (list, tuple, set, frozenset)
 
 
@@ -272,9 +271,9 @@ def _compare_fields(kind: type, value: Any, restored: Any) -> None:
         before = getattr(value, name, None)
         after = getattr(restored, name, None)
         _compare(before, after)
-        is_changed = not _has_object(before) and before != after and _plain(before) != _plain(after)
+        is_changed = not _has_object(before) and before != after and plain_form(before) != plain_form(after)
         # A model may leave out or mask a field on purpose. The whole object then has the same JSON as before.
-        if is_changed and _plain(value) != _plain(restored):
+        if is_changed and plain_form(value) != plain_form(restored):
             raise ValueError(
                 f"{kind.__name__}.{name} would be read as another value; its validators run again on each read, "
                 "and must keep a valid value as it is"

@@ -287,7 +287,7 @@ def find_leftovers(
 def _leftover_of(value: Any, stored: dict[str, Any], *, is_converted: bool) -> Leftover:
     kind: type = type(value)
     declared = _declared(kind)
-    written = _plain(value)  # A serializer or a computed field adds keys, and may leave out others.
+    written = plain_form(value)  # A serializer or a computed field adds keys, and may leave out others.
     if not isinstance(written, dict):
         written = {}
     keys = [key for key in stored if key not in declared.known_keys and key not in written]
@@ -306,7 +306,7 @@ def _leftover_of(value: Any, stored: dict[str, Any], *, is_converted: bool) -> L
 def _not_taken(kind: type, stored: dict[str, Any], keys: list[str]) -> list[str]:
     """Return the keys that a class's own validators leave in its input."""
     try:
-        pydantic.TypeAdapter(kind).validate_json(to_json(_plain(stored)), extra="forbid")
+        pydantic.TypeAdapter(kind).validate_json(to_json(plain_form(stored)), extra="forbid")
     except pydantic.ValidationError as error:
         unknown = {each["loc"] for each in error.errors() if each["type"] in UNKNOWN_FIELD_ERRORS}
         return [key for key in keys if (key,) in unknown] if unknown else keys
@@ -321,7 +321,7 @@ def _paired_items(items: Collection[Any], stored: list[Any]) -> list[tuple[Any, 
     if is_ordered and all(map(_may_be_read_from, items, stored, strict=True)):
         return list(zip(items, stored, strict=True))
 
-    written = [_plain(each) for each in items]
+    written = [plain_form(each) for each in items]
     objects = [each for each in (*written, *stored) if isinstance(each, dict)]
     shared_keys = [key for key in next(iter(objects), ()) if all(_has_scalar(each, key) for each in objects)]
 
@@ -349,5 +349,6 @@ def _has_scalar(fields: dict[str, Any], key: str) -> bool:
     return key in fields and type(fields[key]) in SCALARS
 
 
-def _plain(value: Any) -> Any:
+def plain_form(value: Any) -> Any:
+    """Return the JSON form of a value, with None for each part that has none."""
     return to_plain(value, converts_keys=True, unknown=lambda _: None)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from coordinator.api.v1.task_pb2 import Task, TaskInfo
 from coordinator.fleet.tasks import model
+from coordinator.fleet.tasks.redaction import status_of
 
 WAITS_LISTED = 5
 """The most awaited signals, and the most awaited children, per task in a listing, which must fit into one message."""
@@ -94,41 +95,15 @@ def publish(task: Task) -> TaskInfo:
 
 def for_list(task: TaskInfo) -> TaskInfo:
     """Return what a list shows of a task. The reader role may list tasks, so it has no payloads or errors."""
-    summary = TaskInfo(
-        id=task.id,
-        name=task.name,
-        user=task.user,
-        pool=task.pool,
-        priority=task.priority,
-        state=task.state,
-        finish_reason=task.finish_reason,
-        error_code=task.error_code,
-        failures=task.failures,
-        attempts_max=task.attempts_max,
-        cancel_requested=task.cancel_requested,
-        waiting_reason=task.waiting_reason,
-        waiting_summary=task.waiting_summary,
-        waiting_cause=task.waiting_cause,
-        is_paused=task.is_paused,
-        outage_unix_ms=task.outage_unix_ms,
-        sequence=task.sequence,
-        submitted_unix_ms=task.submitted_unix_ms,
-        run_unix_ms=task.run_unix_ms,
-        started_unix_ms=task.started_unix_ms,
-        due_unix_ms=task.due_unix_ms,
-        expires_unix_ms=task.expires_unix_ms,
-        has_deadline=task.has_deadline,
-        finished_unix_ms=task.finished_unix_ms,
-        outputs=task.outputs,
-        tokens=task.tokens,
-        output_tokens=task.output_tokens,
-        parent_id=task.parent_id,
-        next_task_id=task.next_task_id,
-        taker_id=task.taker_id,
-        schedule=task.schedule,
-        thread=task.thread,
-        thread_position=task.thread_position,
-    )
+    summary = status_of(task)
+    summary.finish_reason = task.finish_reason
+    summary.error_code = task.error_code
+    summary.waiting_reason = task.waiting_reason
+    summary.waiting_summary = task.waiting_summary
+    summary.waiting_cause = task.waiting_cause
+    summary.schedule = task.schedule
+    summary.thread = task.thread
+    summary.thread_position = task.thread_position
     for attempt in task.attempts:
         summary.attempts.add(
             number=attempt.number,
