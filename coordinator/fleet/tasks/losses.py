@@ -46,7 +46,7 @@ def report_losses(value: object, *, of_hidden_values: bool = False) -> None:
             problem = _describe_hidden_value(part)
         if problem:
             _report_loss(problem)
-        parts += inner_values(part).values()
+        parts += inner_values(part, by_name=True).values()  # Names are cheaper to find than keys.
 
 
 def _report_loss(problem: str) -> None:

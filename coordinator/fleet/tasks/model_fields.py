@@ -36,9 +36,10 @@ def holds_default(owner: Any, name: str, *, is_exact: bool = False) -> bool:
         is_exact: Also compare the types, and call no factory of the app, which may count or draw a random number.
             A step's digest needs that. A value that was read from JSON does not: a default of 0 may have become 0.0.
     """
-    declaration = getattr(type(owner), "__pydantic_fields__", {}).get(name) or owner.__dataclass_fields__[name]
-    # A model's deprecated field warns when it is read as an attribute.
-    value = vars(owner).get(name) if is_model(owner) else getattr(owner, name, None)
+    pydantic_field = getattr(type(owner), "__pydantic_fields__", {}).get(name)
+    declaration = pydantic_field or owner.__dataclass_fields__[name]
+    # A deprecated field warns when it is read as an attribute.
+    value = vars(owner).get(name) if pydantic_field and hasattr(owner, "__dict__") else getattr(owner, name, None)
     if is_exact:
         factory = declaration.default_factory
         default = factory() if factory in _EMPTY_FACTORIES else declaration.default

@@ -125,7 +125,7 @@ def find_unset(
             unset[key] = inner
     if isinstance(value, ModelDict) and is_strict:
         unset.update({key: True for key in value if key in value.unset_keys})
-    elif is_model(value):
+    elif not isinstance(value, dict | list) and is_model(value):  # Most values are spared the call.
         names = [name for name in type(value).model_fields if name not in value.model_fields_set]
         unset.update({name if by_name else field_keys(value, name)[0]: True for name in names})
     return unset
