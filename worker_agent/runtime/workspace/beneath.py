@@ -133,26 +133,27 @@ class _OpenDirectory(NamedTuple):
 
 
 class Cursor:
-    """Opens the paths of one tree. It keeps the last directory open, because the next path is usually beneath it."""
+    """Opens the paths of one tree. It keeps the last directory and those above it open, as the next path is near."""
 
     def __init__(self, root: str) -> None:
         self.root = root
-        self._open: _OpenDirectory | None = None
+        self._trail: list[_OpenDirectory] = []
+        """From the root down."""
 
     def open(self, path: str) -> Directory:
         """Open a directory by its relative path. It stays open until the next call."""
-        if self._open and self._open.path == path:
-            return self._open.directory
-        if not self._open or (self._open.path and not path.startswith(f"{self._open.path}/")):
-            self.close()
-            self._open = _OpenDirectory("", open_root(self.root))
-        while self._open.path != path:
-            current = self._open
-            name = path.removeprefix(current.path).removeprefix("/").partition("/")[0]
-            child = current.directory.child(name)
-            self.close()
-            self._open = _OpenDirectory(posixpath.join(current.path, name), child)
-        return self._open.directory
+        trail = self._trail
+        if not trail:
+            trail.append(_OpenDirectory("", open_root(self.root)))
+        while trail[-1].path != path:
+            current = trail[-1]
+            prefix = f"{current.path}/" if current.path else ""
+            if path.startswith(prefix):
+                name = path.removeprefix(prefix).partition("/")[0]
+                trail.append(_OpenDirectory(prefix + name, current.directory.child(name)))
+            else:
+                trail.pop().directory.close()
+        return trail[-1].directory
 
     def locate(self, path: str) -> tuple[Directory, str]:
         """Return the open directory that holds a path, and the path's name in it."""
@@ -160,10 +161,9 @@ class Cursor:
         return self.open(directory), name
 
     def close(self) -> None:
-        """Close the directory that is open, if any."""
-        if self._open:
-            self._open.directory.close()
-            self._open = None
+        """Close the directories that are open."""
+        while self._trail:
+            self._trail.pop().directory.close()
 
 
 @contextmanager

@@ -2,8 +2,8 @@
 
 No link is followed, even if a program changes the tree meanwhile; see beneath.py.
 
-A file is read again unless its inode, size, modification time and change time are as before. No program can set the
-change time, but it has a coarse clock, so it is trusted only once that clock has moved on.
+A file is read again unless its inode, size, mode, modification time and change time are as before. No program can set
+the change time, but it has a coarse clock, so it is trusted only once that clock has moved on.
 
 A write through `mmap` changes the times only if its page was clean. So while steps are recorded, a file that has a
 writer is flushed to disk before it is read.
@@ -35,13 +35,14 @@ TICK_S_MAX = 0.02
 
 Missing = dict[str, list[tuple[str, int]]]
 """The chunks that must be downloaded: for each chunk's hash, the (file path, offset) pairs to write it to."""
+_Signature = tuple[int, int, int, int, int]
 
 
 class _Content(NamedTuple):
-    """A file's cached chunk hashes, which are valid while its `signature` (inode, size, mtime, ctime) is unchanged."""
+    """A file's cached entry, which is valid while its `signature` (inode, size, mode, mtime, ctime) is unchanged."""
 
-    signature: tuple[int, int, int, int]
-    chunks: tuple[str, ...]
+    signature: _Signature
+    entry: FileEntry
     changed_ns: int
 
 
@@ -70,11 +71,17 @@ class Tree:
         self._is_altered = False
         """Whether `prepare` has changed anything since `create_and_scan`."""
         self._finds_writers = False
+        self._may_be_locked: bool | None = None
+        """Whether the handler may have locks on its files. None if that depends on what it has left open."""
 
     def begin(self, *, is_exposed: bool) -> None:
         """Set `is_exposed` and forget the omitted links, when the workspace is opened."""
         self.is_exposed = is_exposed
         self._omitted = {}
+
+    def hand_over(self) -> None:
+        """Note that the handler uses the directory from now until the next `scan`."""
+        self._may_be_locked = True
 
     def end(self) -> None:
         """Stop watching and free the listing, when the workspace is closed. It is quick after `scan`."""
@@ -107,6 +114,8 @@ class Tree:
     def scan(self, limits: Limits) -> Listing:
         """List the whole tree, and stop watching it. Raises WorkspaceTooLarge at the first entry beyond a limit."""
         self._inventory.stop_watching()
+        self._finds_writers = False
+        self._may_be_locked = None
         return self.update(limits)
 
     def update(self, limits: Limits) -> Listing:
@@ -154,9 +163,9 @@ class Tree:
             elif not stat.S_ISREG(status.st_mode):
                 self.special.append(path)
             else:
-                chunks = self._unchanged(path, status)
-                if chunks is not None and _are_stored(chunks, old.get(path), stored):
-                    entries[path] = _file(status, status.st_size, chunks)
+                known = self._unchanged(path, status)
+                if known and _are_stored(known.chunks, old.get(path), stored):
+                    entries[path] = known
                     continue
                 now_ns = now_ns or self._next_tick()
                 with unless_gone():
@@ -217,7 +226,7 @@ class Tree:
                     continue
                 if entry.kind != "file":
                     self._make(path, entry, found)
-                elif not self._is_up_to_date(path, entry, found):
+                elif not found or self._unchanged(path, found) != entry:
                     self._prepare_file(path, entry, found, missing)
                     files.append(path)
         return missing, files
@@ -239,19 +248,15 @@ class Tree:
             remove(directory.entry(name), dir_fd=directory.descriptor)
         return remaining
 
-    def _is_up_to_date(self, path: str, entry: FileEntry, found: os.stat_result | None) -> bool:
-        if not found or self._unchanged(path, found) != entry.chunks:
-            return False
-        return _file(found, found.st_size, entry.chunks) == entry
-
     def _prepare_file(self, path: str, entry: FileEntry, found: os.stat_result | None, missing: Missing) -> None:
         """Give a file its size, and add the chunks that it lacks to `missing`."""
         self._is_altered = True
-        present = self._unchanged(path, found) if found else ()
+        known = self._unchanged(path, found) if found else None
+        present = known.chunks if known else ()
         self._known.pop(path, None)
         with self._open(path, os.O_RDWR | os.O_CREAT) as file:
             os.ftruncate(file, entry.size_bytes)
-            if present is None:
+            if found and not known:
                 present = tuple(chunk_hash(data) for data in _chunks(file, entry.size_bytes))
         for index, chunk in enumerate(entry.chunks):
             if index >= len(present) or present[index] != chunk:
@@ -287,14 +292,15 @@ class Tree:
                     os.fchmod(file, entry.mode)
                     os.utime(file, ns=(entry.modified_ns, entry.modified_ns))
                     self._flush_mappings(file, path)
-                    written[path] = _content(os.fstat(file), entry.chunks)
+                    status = os.fstat(file)
+                    written[path] = _content(status, _file(status, status.st_size, entry.chunks))
         now_ns = self._next_tick() if written else 0
         for path, content in written.items():
             self._remember(path, content, now_ns)
 
     @contextmanager
     def operation(self) -> Iterator[None]:
-        """Close the cached directory descriptor when the block ends. Call `read` and `read_chunk` inside this block."""
+        """Close the cached directories when the block ends. Call `read` and `read_chunk` inside this block."""
         try:
             yield
         finally:
@@ -303,7 +309,10 @@ class Tree:
     def _open(self, path: str, flags: int) -> AbstractContextManager[int]:
         directory, name = self._cursor.locate(path)
         if self.is_exposed and IS_POSIX:
-            return descriptors.shared_file(directory, name, flags)
+            if self._may_be_locked is None:  # It is outside its block, and so opens no further file.
+                self._may_be_locked = descriptors.is_any_open(self._inventory.listing.values())
+            if self._may_be_locked:
+                return descriptors.shared_file(directory, name, flags, has_leases=self._has_leases)
         return directory.file(name, flags)
 
     def _check_exists(self) -> None:
@@ -318,6 +327,10 @@ class Tree:
     @cached_property
     def _can_be_watched(self) -> bool:
         return watch.is_supported(os.path.dirname(self.path))
+
+    @cached_property
+    def _has_leases(self) -> bool:
+        return descriptors.supports_leases(os.path.dirname(self.path))
 
     def _flush_mappings(self, file: int, path: str) -> None:
         """Make the next write through a mapping change the file's times."""
@@ -352,7 +365,7 @@ class Tree:
                 yield chunks[-1], data
         entries[path] = _file(status, size_bytes, tuple(chunks))
         if size_bytes == status.st_size:
-            self._remember(path, _content(status, entries[path].chunks), now_ns)
+            self._remember(path, _content(status, entries[path]), now_ns)
 
     def _fits(self, path: str, status: os.stat_result, entry: FileEntry | None) -> bool:
         """Return whether what is at a path can become the entry without being removed first."""
@@ -378,11 +391,11 @@ class Tree:
             if descriptor is not None:  # Windows has neither descriptors of directories nor modes.
                 os.fchmod(descriptor, entry.mode | 0o700)
 
-    def _unchanged(self, path: str, status: os.stat_result) -> tuple[str, ...] | None:
-        """Return a file's chunks, or None if it has to be read to find out."""
+    def _unchanged(self, path: str, status: os.stat_result) -> FileEntry | None:
+        """Return a file's entry, or None if it has to be read to find out."""
         known = self._known.get(path)
         is_plain = status.st_mode & 0o7400 == 0o400  # Otherwise its stored mode is another.
-        return known.chunks if known and is_plain and known.signature == _signature(status) else None
+        return known.entry if known and is_plain and known.signature == _signature(status) else None
 
     def _remember(self, path: str, content: _Content, now_ns: int) -> None:
         if IS_POSIX and content.changed_ns < now_ns:  # Windows has no change time.
@@ -425,12 +438,12 @@ def _file(status: os.stat_result, size_bytes: int, chunks: tuple[str, ...]) -> F
     return FileEntry("file", mode=mode, modified_ns=status.st_mtime_ns, size_bytes=size_bytes, chunks=chunks)
 
 
-def _content(status: os.stat_result, chunks: tuple[str, ...]) -> _Content:
-    return _Content(_signature(status), chunks, changed_ns=status.st_ctime_ns)
+def _content(status: os.stat_result, entry: FileEntry) -> _Content:
+    return _Content(_signature(status), entry, changed_ns=status.st_ctime_ns)
 
 
-def _signature(status: os.stat_result) -> tuple[int, int, int, int]:
-    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+def _signature(status: os.stat_result) -> _Signature:
+    return status.st_ino, status.st_size, status.st_mode, status.st_mtime_ns, status.st_ctime_ns
 
 
 def _are_stored(chunks: tuple[str, ...], old: FileEntry | None, stored: Container[str]) -> bool:

@@ -18,6 +18,7 @@ import posixpath
 import struct
 import sys
 from collections import defaultdict
+from typing import NamedTuple
 
 from worker_agent.base.process.restrictions import kernel
 from worker_agent.runtime.workspace.allowance import Allowance
@@ -34,10 +35,19 @@ _NAME_EVENTS = _MOVED_FROM | _MOVED_TO | _CREATE | _DELETE
 _DIRECTORY_EVENTS = _NAME_EVENTS | _ATTRIB
 _FILE_EVENTS = _MODIFY | _ATTRIB | _CLOSE_WRITE | _OPEN
 
-_EVENT = struct.Struct("iIII")
-"""The watch's number, the mask, a cookie, and the length of the name that follows."""
-_EVENT_BYTES_MAX = _EVENT.size + 256
+_HEADER = struct.Struct("iIII")
+_EVENT_BYTES_MAX = _HEADER.size + 256
 _READ_BYTES = 64 << 10
+
+
+class _Header(NamedTuple):
+    """The start of an event, which a name follows."""
+
+    watch_number: int
+    mask: int
+    cookie: int
+    name_bytes: int
+    """The length of the name, with the zeros that pad it."""
 
 
 def is_supported(directory: str) -> bool:
@@ -180,9 +190,11 @@ class Watch:
             return 0
         offset = 0
         while offset < len(data):
-            number, mask, _, name_bytes = _EVENT.unpack_from(data, offset)
-            offset += _EVENT.size + name_bytes
-            self._on_event(number, mask, data[offset - name_bytes : offset].rstrip(b"\0"))
+            header = _Header._make(_HEADER.unpack_from(data, offset))
+            name_offset = offset + _HEADER.size
+            offset = name_offset + header.name_bytes
+            name = data[name_offset:offset].rstrip(b"\0")
+            self._on_event(header.watch_number, header.mask, name)
         return len(data)
 
     def _on_event(self, number: int, mask: int, name: bytes) -> None:

@@ -1,5 +1,6 @@
 """What steps record of the work of real programs, in a workspace that is large enough to be watched."""
 
+import os
 import sqlite3
 import subprocess
 import sys
@@ -12,6 +13,7 @@ import pytest
 from coordinator.common.config.sdk import SandboxSettings
 from coordinator.common.config.settings import ClusterConfig
 from worker_agent import App, BlockingContext, Context, Step
+from worker_agent.base.process.restrictions import kernel
 from worker_agent.runtime.workspace.descriptors import BATCH_SIZE
 from worker_agent.runtime.workspace.inventory import WATCHED_FILES_MIN
 from worker_agent.testing import AppTester
@@ -104,3 +106,22 @@ async def test_an_open_database_keeps_its_locks_and_rows(files):
         await tester.run("work", user="ann")
     assert counts == [1, 2, 3]
     assert descriptors[:4] == [2, 2, 2, 0]  # SQLite's own, and one that every step uses again.
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux shows a process its own locks")
+async def test_a_file_that_is_left_open_keeps_its_lock_through_the_commit():
+    """SQLite would share the lost lock with the connection of the user's next task."""
+    app = App()
+    are_locked = []
+
+    @app.task
+    def work(ctx: BlockingContext) -> None:
+        with ctx.workspace_path() as path:
+            file = (path / "file").open("w")
+            os.lockf(file.fileno(), os.F_LOCK, 0)
+        with file:
+            are_locked.append(kernel.is_locked(file.fileno()))
+
+    async with AppTester(app) as tester:
+        await tester.run("work", user="ann")
+    assert are_locked[0]

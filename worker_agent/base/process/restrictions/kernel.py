@@ -5,6 +5,8 @@ neither mounts nor capabilities.
 """
 
 import ctypes
+import itertools
+import operator
 import os
 import struct
 import sys
@@ -39,9 +41,13 @@ def _call(function: str, *arguments: int | bytes | None, what: str = "") -> int:
     values = [ctypes.c_long(each) if isinstance(each, int) else each for each in arguments]
     result: int = getattr(_libc, function)(*values)
     if result < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number), what or function)
+        raise _last_error(what or function)
     return result
+
+
+def _last_error(what: str) -> OSError:
+    number = ctypes.get_errno()
+    return OSError(number, os.strerror(number), what)
 
 
 def _u64(*values: int) -> bytes:
@@ -120,7 +126,11 @@ def create_inotify() -> int:
 
 def add_watch(inotify: int, path: str, events: int) -> int:
     """Watch the inode at a path, and return the watch's number. An inode keeps its number."""
-    return _call("inotify_add_watch", inotify, os.fsencode(path), events, what=path)
+    assert _libc
+    number: int = _libc.inotify_add_watch(inotify, os.fsencode(path), events)  # `_call` would double the time.
+    if number < 0:
+        raise _last_error(path)
+    return number
 
 
 def may_have_writer(descriptor: int) -> bool:
@@ -136,6 +146,20 @@ def may_have_writer(descriptor: int) -> bool:
     values = (_F_RDLCK, _F_UNLCK)
     lease_result, _ = list(map(_libc_with_gil.fcntl, [descriptor] * 2, [_F_SETLEASE] * 2, values, strict=True))
     return bool(lease_result)
+
+
+def close_under_lease(descriptor: int) -> bool:
+    """Close a descriptor only if its file is open nowhere else, and return whether it was closed.
+
+    The kernel grants a write lease only then. A new opening waits until the closing has ended the lease.
+    """
+    assert _libc_with_gil
+    if _libc_with_gil.fcntl(descriptor, _F_SETSIG, _SIGURG):  # See `may_have_writer`.
+        return False
+    # These iterators are lazy, so the last line makes both calls, and no thread can take the GIL in between.
+    lease_errors = map(_libc_with_gil.fcntl, [descriptor], [_F_SETLEASE], [_F_WRLCK], strict=True)
+    leased = itertools.compress([descriptor], map(operator.not_, lease_errors))
+    return bool(list(map(os.close, leased)))
 
 
 def is_locked(descriptor: int) -> bool:

@@ -8,7 +8,7 @@ import os
 import random
 import shutil
 import sys
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,7 +19,7 @@ from tests.unit.worker_agent.runtime.workspace.test_storage import SETTINGS, Wor
 from worker_agent import Step, WorkspaceTooLarge
 from worker_agent.base.process.restrictions import kernel
 from worker_agent.runtime.values.blobs import TaskBlobs
-from worker_agent.runtime.workspace import allowance, beneath, descriptors, manifest, transfer, watch
+from worker_agent.runtime.workspace import allowance, beneath, manifest, transfer, watch
 from worker_agent.sdk.internals import Internals
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux watches a workspace")
@@ -390,19 +390,26 @@ async def test_workspaces_leave_half_of_the_instances_and_watches(world, monkeyp
         assert [opened(1).is_open for _ in range(4)] == [True, True, True, False]
 
 
-def test_a_lock_that_is_taken_while_descriptors_are_listed_is_kept(tmp_path, monkeypatch):
-    """The descriptor that was set aside stays open until the file is unlocked."""
-    (tmp_path / "file").touch()
-    directory = beneath.open_root(str(tmp_path))
-    with closing(directory), descriptors.shared_file(directory, "file", os.O_RDONLY) as idle:
-        assert not kernel.is_locked(idle)
-    with (tmp_path / "file").open("w") as file, monkeypatch.context() as patch:
-        os.lockf(file.fileno(), os.F_LOCK, 0)
-        patch.setattr(os, "listdir", lambda _: [])
-        descriptors.close_unshared()
-        assert kernel.is_locked(idle)
-    descriptors.close_unshared()
-    assert idle not in descriptors._idle
+async def test_opening_a_workspace_opens_each_directory_once(world, monkeypatch):
+    """The walk does not start again at the root for each of them."""
+    await world.inside(lambda path: [(path / "d0" / "a" / "b" / str(each)).mkdir(parents=True) for each in range(20)])
+    opens = count_calls(monkeypatch, beneath.Directory, "child")
+    counts = []
+
+    async def body(ctx):
+        async with ctx.workspace_path():
+            counts.append(len(opens))
+
+    await world.run(body)
+    assert counts[0] == 1 + DIRECTORIES + 22
+
+
+async def test_restoring_and_committing_ask_the_kernel_nothing_about_each_file(world, monkeypatch):
+    """The handler is outside its block then, and has left no file open."""
+    await world.tester._runner.forget("ann")
+    questions = [count_calls(monkeypatch, kernel, name) for name in ("close_under_lease", "may_have_writer")]
+    await world.inside(lambda path: fill(path, DIRECTORIES + 1))
+    assert sum(map(len, questions)) == 1  # Whether the new copy can be watched.
 
 
 def test_no_lease_is_taken_if_its_signal_cannot_be_set(monkeypatch):
