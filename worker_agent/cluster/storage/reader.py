@@ -28,8 +28,9 @@ from worker_agent.cluster.storage.key_index import FROM_INDEX, IndexedKey, check
 _GET = "SELECT version, value, digest FROM entries WHERE hash = ? AND user = ? AND key = ?"
 # Read the pages that a write would change: the key's row or, for a new key, the end of the table.
 _PROBE = (
-    "SELECT coalesce((SELECT version FROM entries WHERE hash = ? AND user = ? AND key = ?),"
-    " (SELECT max(rowid) FROM entries))"
+    "WITH wanted(hash, user, key) AS (VALUES {})"
+    " SELECT max(coalesce(version, (SELECT max(rowid) FROM entries))) FROM wanted"
+    " LEFT JOIN entries ON entries.hash = wanted.hash AND entries.user = wanted.user AND entries.key = wanted.key"
 )
 _SCAN = (
     "SELECT key, version, value, digest FROM entries"
@@ -268,8 +269,7 @@ class StoreReader:
         name = user.encode()
         stored_hash = user_hash(name)
         with translate_errors(self._path):
-            for key in keys:
-                self._connection.execute(_PROBE, (stored_hash, name, key.encode())).fetchone()
+            execute_batched(self._connection, _PROBE, [(stored_hash, name, key.encode()) for key in keys])
 
     def applied(self) -> int:
         """Return the applied sequence that this reader sees."""

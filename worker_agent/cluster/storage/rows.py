@@ -57,7 +57,11 @@ _PUT = (
     " ON CONFLICT(hash, user, key) DO UPDATE SET version = excluded.version, value = excluded.value,"
     " digest = excluded.digest"
 )
-_REMOVE = "DELETE FROM entries WHERE hash = ? AND user = ? AND key = ?"
+_REMOVE = (
+    "WITH wanted(hash, user, key) AS (VALUES {})"
+    " DELETE FROM entries WHERE rowid IN (SELECT entries.rowid FROM wanted CROSS JOIN entries"
+    " ON entries.hash = wanted.hash AND entries.user = wanted.user AND entries.key = wanted.key)"
+)
 _USERS_BETWEEN = "(hash, user) >= (?, ?) AND (hash, user) <= (?, ?)"
 _SIZES_BETWEEN = f"SELECT hash, user, keys, bytes, digest, proof FROM users WHERE {_USERS_BETWEEN}"
 _PUT_SIZE = (
@@ -335,7 +339,7 @@ class Tables:
         if self._keeps_tombstones or not self.meta.tombstones:
             return
         expired = self._connection.execute(_TOMBSTONES, (TOMBSTONES_DROPPED_MAX,)).fetchall()
-        self._connection.executemany(_REMOVE, expired)
+        execute_batched(self._connection, _REMOVE, expired)
         self.meta = replace(self.meta, tombstones=self.meta.tombstones - len(expired))
 
     def _put(
@@ -357,17 +361,17 @@ class Tables:
                 size.change(-1, -len(key) - found[1], -from_stored(found[2]))
             elif found is not None:
                 tombstones -= 1
-            digest = row_digest(user, key, version, value)
-            if value is not None:
-                size.change(1, len(key) + len(value), digest)
-            elif not self._keeps_tombstones:
+            if value is None and not self._keeps_tombstones:
                 if found is not None:
                     removals.append((stored_hash, user, key))
                 continue
+            digest = row_digest(user, key, version, value)
+            if value is not None:
+                size.change(1, len(key) + len(value), digest)
             else:
                 tombstones += 1
             puts.append((stored_hash, user, key, version, value, to_stored(digest)))
-        self._connection.executemany(_REMOVE, removals)
+        execute_batched(self._connection, _REMOVE, removals)
         execute_batched(self._connection, _PUT, puts)
         self._put_sizes(sizes, tombstones)
 
