@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Sized
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -364,7 +364,13 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
 
         Return once the listed tasks are durable.
         """
-        while self._driver.apply(lambda: next(steps, True)) is None:
+
+        def run_step() -> bool:
+            # Each row would begin a transaction, which costs as much as reading it. Several shards have few rows each.
+            with owners[0].shard.reader().transaction() if len(owners) == 1 else nullcontext():
+                return next(steps, True) is None
+
+        while self._driver.apply(run_step):
             await asyncio.sleep(0)
             if any(each.is_closed for each in owners):
                 raise NotPrimary("a shard has got another owner during the listing")
