@@ -194,7 +194,8 @@ def submitted_definition(
     if not submission.is_committed:
         return model.find_definition(catalog, submission.name)
     try:
-        definition = copy(model.find_definition(catalog, submission.name))
+        definition = catalog_pb2.TaskDefinition()
+        definition.CopyFrom(model.find_definition(catalog, submission.name))  # `copy` would pickle it.
     except UnknownTask:  # If a rollback brings it back, it may be serial.
         definition = catalog_pb2.TaskDefinition(name=submission.name, pool=model.DEFAULT_POOL, serial=True)
     definition.arguments_schema = ""

@@ -9,7 +9,7 @@ from functools import partial
 
 from google.protobuf.message import DecodeError
 
-from coordinator.api.v1.dispatch_pb2 import AttemptWrite, ChildRequest, TurnChanges
+from coordinator.api.v1.dispatch_pb2 import AttemptWrite, TurnChanges
 from coordinator.api.v1.schedule_pb2 import ScheduleDefinition
 from coordinator.api.v1.state_pb2 import Mutation, WriteRequest
 from coordinator.apps.schedules.model import ARGUMENTS_BYTES_MAX, check_name
@@ -30,6 +30,8 @@ from worker_agent.tasks.state import read_sets
 
 DELAYED_CHILDREN_MAX = 10_000
 """The limit on the children in one commit."""
+CHECKED_CHILDREN_MAX = 100
+"""How many of them are checked in one tick. That is a third of their cost. They must all be stored in one tick."""
 
 
 class Commits:
@@ -53,14 +55,17 @@ class Commits:
         self._permissions = permissions
 
     def commit(self, attempt: OwnerAttempt, changes: TurnChanges) -> bool:
-        """Add changes to the batch. Return False if they must wait for the user's pending writes.
+        """Add changes to the batch. Return False if they must wait for a later tick and the user's pending writes.
 
         Raises:
             CoordinatorError: They are refused.
         """
         if not changes.ByteSize():
             return True
-        children = self._checked_children(attempt, changes) if changes.children else []
+        if len(attempt.checked_children) < len(changes.children):
+            self._check_next_children(attempt, changes)
+            if len(changes.children) > CHECKED_CHILDREN_MAX:
+                return False
         if changes.mutations or changes.schedules:
             verdict = attempt.tenant.evaluate_request(self._state_write(attempt, changes))
             if isinstance(verdict, Refuse):
@@ -71,7 +76,7 @@ class Commits:
             attempt.tenant.apply(verdict)
         for name in changes.schedules:
             self._schedules.touch(attempt.tenant, name)
-        for child in children:
+        for child in attempt.checked_children:
             self._children.submit(attempt, child)
         if changes.taken:
             self._messages.merge(attempt, changes.taken[: model.TAKEN_MAX])
@@ -80,8 +85,7 @@ class Commits:
     def transact(self, attempt: OwnerAttempt, write: AttemptWrite) -> bool:
         """Commit a write's state transaction if the values that it has read are unchanged. Raises like `commit`.
 
-        Return False if it must wait for the user's pending writes. Otherwise add a step to `write` that records whether
-        it was accepted.
+        Return False if it must wait. Otherwise add a step to `write` that records whether it was accepted.
         """
         tenant = attempt.tenant
         transaction = write.transaction
@@ -99,15 +103,17 @@ class Commits:
         effects.note_commit(attempt.row, transaction.changes)
         return True
 
-    def _checked_children(self, attempt: OwnerAttempt, changes: TurnChanges) -> list[ChildRequest]:
-        """Build and validate the submissions of a commit's delayed children, which cannot be refused later."""
+    def _check_next_children(self, attempt: OwnerAttempt, changes: TurnChanges) -> None:
+        """Build and validate the submissions of some of a commit's delayed children, which cannot be refused later."""
         if len(changes.children) > DELAYED_CHILDREN_MAX:
             raise PayloadTooLarge(
                 f"the task commits over {DELAYED_CHILDREN_MAX} delayed children at once; submit fewer"
             )
         context = self._context
         now_ms = context.clock.wall_ms()
-        children = [self._permissions.complete_child(attempt, each) for each in changes.children]
+        start = len(attempt.checked_children)
+        requests = changes.children[start : start + CHECKED_CHILDREN_MAX]
+        children = [self._permissions.complete_child(attempt, each) for each in requests]
         self._tenants.check_bytes(attempt.tenant, validation.AWAITED_SIGNAL_SHARES)
         for child in children:
             if attempt.instance.is_stateless:  # An unknown name could be defined with cross_user=True later.
@@ -117,7 +123,7 @@ class Commits:
             child.submission.is_committed = True
             child.submission.is_check = False
             validation.admit(child.submission, catalog=context.catalog, settings=context.settings, now_ms=now_ms)
-        return children
+        attempt.checked_children += children
 
     def _state_write(self, attempt: OwnerAttempt, changes: TurnChanges) -> WriteRequest:
         for mutation in changes.mutations:

@@ -11,7 +11,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Collection
 from itertools import islice
 
-from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptReply, AttemptWrite, OwnerMessage
+from coordinator.api.v1.dispatch_pb2 import AttemptNotice, AttemptReply, AttemptWrite, ChildRequest, OwnerMessage
 from coordinator.api.v1.journal_pb2 import TaskRow
 from coordinator.api.v1.task_pb2 import Task, WakeCondition
 from coordinator.fleet.tasks.waits import WAITS_MAX
@@ -101,6 +101,8 @@ class OwnerAttempt(Claim):
         """Whether the write with its result has had its turn, even if it was refused."""
         self.blocked_writes: deque[AttemptWrite] | None = None
         """A commit that waits for the user's pending writes, and the writes after it."""
+        self.checked_children: list[ChildRequest] = []
+        """Those of that commit's delayed children that have been checked."""
         self.unsaved = UnsavedJournal(entry.tenant, row)
         self.store_at_s = math.inf
         self.hidden_from: float = math.inf

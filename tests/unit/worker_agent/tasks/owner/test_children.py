@@ -6,7 +6,7 @@ import pytest
 
 from coordinator.common.model.errors import InvalidArguments
 from tests.support.drivers.owner import DAY_S, Attempt, Fleet
-from worker_agent.tasks.owner.attempts import awaits
+from worker_agent.tasks.owner.attempts import awaits, commits
 from worker_agent.tasks.owner.machine import Owner
 from worker_agent.tasks.owner.operations.propagation import PAGE_RELATIVES
 
@@ -143,6 +143,40 @@ def test_a_finished_parent_is_kept_while_its_child_runs(fleet: Fleet, parent: At
     assert not any(worker.rows.users("", 1) for worker in fleet.workers)
 
 
+def delayed_children(user: str, count: int) -> list[dict[str, object]]:
+    submissions = [{"name": "second", "user": user, "delay_s": 60, "idempotency_key": str(n)} for n in range(count)]
+    return [{"submission": each} for each in submissions]
+
+
+def test_a_commits_many_children_are_checked_over_several_ticks(
+    fleet: Fleet, parent: Attempt, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They are stored together in a tick of their own, and the next commit has only its own children."""
+    monkeypatch.setattr(commits, "CHECKED_CHILDREN_MAX", 2)
+    events = []
+    node, children = fleet.worker.node, fleet.worker.owner.children
+    end_tick, submit, check = node.end_tick, children.submit, commits.Permissions.complete_child
+    monkeypatch.setattr(node, "end_tick", lambda: (events.append(" "), end_tick())[1])
+    monkeypatch.setattr(children, "submit", lambda *each: (events.append("s"), submit(*each))[1])
+    monkeypatch.setattr(commits.Permissions, "complete_child", lambda *each: (events.append("c"), check(*each))[1])
+    requests = delayed_children(parent.assignment.user, 6)
+    parent.write(changes={"children": requests[:5]})
+    parent.finish(write={"changes": {"children": requests[5:]}})
+    assert "".join(events).split() == ["cc", "cc", "c", "sssss", "cs"]
+    assert fleet.states(parent.task_id) == "succeeded"
+
+
+def test_a_commits_last_child_can_refuse_all(fleet: Fleet, parent: Attempt, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Those that have passed their check in an earlier tick are not submitted."""
+    monkeypatch.setattr(commits, "CHECKED_CHILDREN_MAX", 2)
+    requests = delayed_children(parent.assignment.user, 5)
+    requests[-1]["submission"]["timeout_s"] = -1
+    parent.finish(write={"changes": {"children": requests}})
+    fleet.wait(61)
+    assert "timeout_s is -1" in fleet.task(parent.task_id).error
+    assert not fleet.worker.owner.table.entries
+
+
 def await_children(parent: Attempt, count: int, **fields: str) -> list[str]:
     children = [parent.child("second", **fields) for _ in range(count)]
     for child in children:
@@ -174,6 +208,26 @@ def test_polls_of_many_children_are_rare_but_recover_a_lost_notice(
     assert last_request not in parent.replies
     fleet.wait(10)
     assert parent.replies[last_request].tasks[0].id == children[-1]
+
+
+def test_the_pause_between_polls_ends_with_the_children_that_caused_it(
+    fleet: Fleet, parent: Attempt, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Polling 20 children earns a pause of 200 s, but the lost notice of a later child is made up for at once."""
+    monkeypatch.setattr(awaits, "POLLED_PER_S", 0.1)
+    children = await_children(parent, 20)
+    fleet.wait(1)
+    for child in children:
+        fleet.cancel(child)
+
+    (late_child,) = await_children(parent, 1)
+    with monkeypatch.context() as patch:
+        patch.setattr(fleet.worker.owner.inbox, "wake", lambda *_: None)
+        fleet.cancel(late_child)
+    last_request = max(parent.held.requests)
+    assert last_request not in parent.replies
+    fleet.wait(1)
+    assert parent.replies[last_request].tasks[0].id == late_child
 
 
 def test_a_withdrawn_wait_leaves_another_for_the_same_child(fleet: Fleet, parent: Attempt) -> None:
