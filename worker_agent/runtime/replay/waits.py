@@ -10,7 +10,7 @@ a wait begins or ends, it starts its evaluation again. It runs only once the rep
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import Context
 from functools import cached_property, partial
@@ -40,6 +40,10 @@ from worker_agent.runtime.replay.writer import JournalWriter
 
 CHILD_DELAY_S = 0.05
 """How long a wait for a child's result lasts before it starts the monitor task, which can suspend the attempt."""
+MANY_CHILDREN = 16
+"""From this many tasks on, a wait finds out which others have ended too, for the next waits of a loop."""
+REPEATED_REPLY_S_MAX = 1.0
+"""How long to rely on a second reply about a task that had ended. It may have been redriven since."""
 
 
 class Waits:
@@ -77,6 +81,8 @@ class Waits:
         self._commits = commits
         self._pending: dict[Pending, None] = {}
         """The calls that wait, including those whose waits have ended but that have not resumed yet."""
+        self._ended_ids: set[str] = set()
+        """The tasks that a wait for many has seen end, but has not returned."""
         self._holds = 0
         self._timeouts = open_timeouts.get()
         """The attempt's open `asyncio.timeout` blocks, which the monitor could not find in its own context."""
@@ -143,14 +149,50 @@ class Waits:
     # Waiting
 
     async def wait(self, pending: Pending) -> WaitOutcome:
-        """Block until a wait ends. Return the signal, the id of the task that has ended, or None on timeout."""
-        replies = [self._watch_child(pending, task_id) for task_id in pending.children]
+        """Block until a wait ends. Return the signal, the id of the task that has ended, or None on timeout.
+
+        Each task costs its owner a request. So if one is known to have ended, only that one is asked for at first.
+        """
+        replies: dict[str, asyncio.Future[tuple[str, str]]] = {}
+
+        def watch(task_ids: Iterable[str]) -> None:
+            for task_id in task_ids:
+                if task_id not in replies:
+                    replies[task_id] = self._watch_child(pending, task_id)
+
+        timer = None
+        ended_id = next(filter(self._ended_ids.__contains__, pending.children), None)
+        if ended_id:
+            self._ended_ids.remove(ended_id)
+            watch([ended_id])
+            timer = asyncio.get_running_loop().call_later(REPEATED_REPLY_S_MAX, watch, pending.children)
+        else:
+            watch(pending.children)
         self._has_new_wait = True
         try:
-            return await self._block(pending, monitor_delay_s=0)
+            outcome = await self._block(pending, monitor_delay_s=0)
+            if isinstance(outcome, str) and len(replies) >= MANY_CHILDREN:
+                await self._receive_replies_so_far(outcome)
+                self._ended_ids.update(task_id for task_id, reply in replies.items() if reply.done())
+                self._ended_ids.discard(outcome)
+            return outcome
         finally:
-            for reply in replies:
+            if timer:
+                timer.cancel()
+            for reply in replies.values():
                 _discard(reply)
+
+    async def _receive_replies_so_far(self, ended_id: str) -> None:
+        """Ask again for a task that has ended. Its reply follows those about the other tasks that have ended."""
+        reply = asyncio.ensure_future(self._runtime.call(Result(ended_id)))
+        self.open_reads += 1
+        self.note_change()
+        try:
+            await asyncio.wait([reply], timeout=REPEATED_REPLY_S_MAX)
+        finally:
+            _discard(reply)
+            self.open_reads -= 1
+            self.note_change()
 
     async def wait_for_child(self, work: Work | None, task_id: str) -> tuple[str, str]:
         """Wait for a child task to end, and return the worker's reply to the `Result` request for it."""

@@ -23,8 +23,10 @@ from coordinator.common.model.errors import (
 )
 from coordinator.fleet.tasks.waits import SIGNALS_MAX
 from worker_agent import App, BlockingContext, Context, Step
-from worker_agent.common.protocol.requests import Wait
-from worker_agent.errors import NonDeterministic
+from worker_agent.common.protocol.requests import Result, Wait
+from worker_agent.errors import NonDeterministic, PermanentError
+from worker_agent.runtime.replay import waits
+from worker_agent.sdk.internals import Internals
 from worker_agent.tasks.executor.waiting import in_memory_s
 from worker_agent.testing import AppTester
 
@@ -178,6 +180,51 @@ async def test_select_takes_the_first_signal_or_task_and_leaves_the_others() -> 
         None,
         "done",
     ]
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_a_loop_of_select_asks_twice_for_each_task_that_has_ended(
+    monkeypatch: pytest.MonkeyPatch, fails: bool
+) -> None:
+    """Asking for all remaining tasks in each round would take 820 requests."""
+    asked_ids = []
+    monkeypatch.setattr(waits, "Result", lambda task_id: (asked_ids.append(task_id), Result(task_id))[1])
+
+    async def child() -> None:
+        if fails:
+            raise PermanentError("failed")
+
+    async def work(ctx: Context) -> None:
+        remaining = [await ctx.submit("child") for _ in range(40)]
+        await ctx.sleep(DAY_S)
+        while remaining:
+            remaining.remove((await ctx.select(tasks=remaining)).name)
+
+    await make_tester(work, child).run("work")
+    assert len(asked_ids) == 80
+
+
+async def test_select_asks_for_the_others_if_an_ended_task_runs_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first task seems to have been redriven after an earlier `select` saw its end."""
+    monkeypatch.setattr(waits, "REPEATED_REPLY_S_MAX", 0.01)
+
+    async def child(ctx: Context, delay_s: int) -> None:
+        await ctx.sleep(delay_s)
+
+    async def work(ctx: Context) -> bool:
+        redriven_id = await ctx.submit("child", {"delay_s": 2 * DAY_S})
+        ended_id = await ctx.submit("child", {"delay_s": 1})
+        await ctx.sleep(DAY_S)
+        Internals(ctx).replay.waits._ended_ids.add(redriven_id)
+        # A running step keeps the clock from jumping, and the task from being suspended.
+        has_selected = asyncio.Event()
+        step = asyncio.create_task(ctx.step(Step("stay", inputs=[]), has_selected.wait))
+        selected = await ctx.select(tasks=[redriven_id, ended_id])
+        has_selected.set()
+        await step
+        return selected.name == ended_id
+
+    assert await make_tester(work, child).run("work")
 
 
 async def test_signals_are_taken_in_order_and_once() -> None:
