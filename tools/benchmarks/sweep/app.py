@@ -160,6 +160,11 @@ async def cache_set(ctx: Context, size: int) -> int:
 
 
 @app.task
+async def cache_get(ctx: Context, size: int) -> int:
+    return [await ctx.cache.get(str(number)) for number in range(size)].count(SENTENCE)
+
+
+@app.task
 async def cache_load(ctx: Context, size: int) -> int:
     return len([await ctx.cache.get_or_load(str(number), one) for number in range(size)])
 

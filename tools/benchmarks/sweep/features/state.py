@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import json
 
 from coordinator.client import Delete, Put
 from tools.benchmarks.sweep.app import SENTENCE
 from tools.benchmarks.sweep.feature import Case, Feature, collect, done
+from worker_agent.runtime.cache.tiered import STALE_S_MAX
 
 VALUE = json.dumps(SENTENCE).encode()
 WRITE_KEYS_MAX = 900
@@ -59,6 +61,12 @@ async def read_log(case: Case) -> None:
     case.check(sum(len(page.values) for page in pages))
 
 
+async def fill_cache(case: Case) -> None:
+    """Wait until no value is trusted any more, so that each hit checks its version, as in a user's next turn."""
+    await case.run("cache_set")
+    await asyncio.sleep(STALE_S_MAX)
+
+
 FEATURES = (
     Feature("state-put", 20, "calls", python=put_each),
     Feature("state-get", 30, "calls", write_keys, only_reads=True, python=get_each, handler="get_keys"),
@@ -101,5 +109,6 @@ FEATURES = (
         handler="read_log",
     ),
     Feature("cache-set", 20, "keys", handler="cache_set"),
+    Feature("cache-hit", 50, "keys", fill_cache, handler="cache_get"),
     Feature("cache-load", 20, "keys", handler="cache_load"),
 )
