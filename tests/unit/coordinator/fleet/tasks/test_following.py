@@ -5,7 +5,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordinator.api.v1.task_pb2 import SubmitTasksRequest, TaskOutput, TaskSubscription, TaskUpdate
+from coordinator.api.v1.task_pb2 import (
+    FollowTasksResponse,
+    SubmitTasksRequest,
+    TaskOutput,
+    TaskSubscription,
+    TaskUpdate,
+)
 from coordinator.common.model.errors import Overloaded
 from coordinator.fleet.tasks.following import UNTAKEN_S_MAX, EarlySubscription, FollowStream
 
@@ -70,6 +76,21 @@ async def test_only_the_matching_reader_takes_a_turns_subscription(wanted: TaskS
     assert early.take(wanted) is None
     await asyncio.sleep(2 * UNTAKEN_S_MAX)
     assert list(stream.request().ended) == ([] if is_taken else [request.subscription.number])
+
+
+@pytest.mark.parametrize("is_final", [False, True])
+async def test_a_subscription_that_begins_after_its_caller_has_left_is_ended(is_final: bool) -> None:
+    """The first cancellation overtook the submission. After a task's final record, the owner needs none."""
+    stream = keyed_stream()
+    early, request = submit(stream, True)
+    number = request.subscription.number
+    early.close()
+    del stream.request().ended[:]
+
+    update = TaskUpdate(task={"id": "task"}) if is_final else output(1, 10)
+    update.number = number
+    stream._on_response(FollowTasksResponse(updates=[update]))
+    assert list(stream.request().ended) == ([] if is_final else [number])
 
 
 async def test_a_client_expects_a_turn_to_be_read_like_the_last() -> None:
