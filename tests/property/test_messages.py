@@ -106,7 +106,7 @@ async def check(program: Program, endings: list[tuple[int, str]], random: Random
         store, world.seen = MessageStore(journal, calls, random, queue=queue), []
         invocation = Invocation("t", number, "handler", "ann", '{"text": ""}', "t", {}, restarts=interruptions)
         try:
-            _, changes, _ = await Runner(app, SETTINGS).run(invocation, store)
+            changes = (await Runner(app, SETTINGS).run(invocation, store)).changes
         except TaskCancelled:
             pass
         else:

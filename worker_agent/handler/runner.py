@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack, closing, nullcontext
 from functools import partial
 from inspect import iscoroutinefunction
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from coordinator.common.model.errors import InvalidRequest, QuotaTooSmall
@@ -81,6 +81,17 @@ def describe_error(error: BaseException) -> str:
     except BaseException:
         message = "<its __str__ failed>"
     return " ".join(f"{type(error).__name__}: {message}".split()).removesuffix(":") + release_advice(error)
+
+
+class Returned(NamedTuple):
+    """What an attempt leaves when its handler returns. Large values are replaced by blob references."""
+
+    result: str
+    """As JSON."""
+    changes: Changes
+    """Those that are not committed yet."""
+    finish_reason: str
+    """See Task.finish_reason."""
 
 
 class Runner:
@@ -169,10 +180,8 @@ class Runner:
 
     async def run(
         self, invocation: Invocation, runtime: Runtime, on_start: Callable[[], object] = lambda: None
-    ) -> tuple[str, Changes, str]:
-        """Run one attempt. Return its JSON result, its uncommitted changes, and its Task.finish_reason.
-
-        Large values among them are replaced by blob references. `on_start` is called just before the handler.
+    ) -> Returned:
+        """Run one attempt. `on_start` is called just before the handler.
 
         Raises the handler's exception, or one that it swallowed but must not survive, such as Throttled.
         """
@@ -197,7 +206,8 @@ class Runner:
             self._contexts.pop(task, None)
             await meter.close()
             replay.branches.close()
-        return result, changes, await cutoffs.finish_reason(replay, result)
+        finish_reason = await cutoffs.finish_reason(replay, result)
+        return Returned(result=result, changes=changes, finish_reason=finish_reason)
 
     def _conflict_warner(self, name: str) -> Callable[[str], None] | None:
         # Only built-in tasks have their own serial queue. It orders their writes, and authors cannot change them.

@@ -77,8 +77,8 @@ async def replay_task(app: App, config: ClusterConfig, job: Job, printer: ReplyP
         inspector = _CallPrinter(may_enter_steps=guard.covers_libraries)
         config = replace(config, sandbox=SandboxSettings())  # So that it asks for one, and stops.
         runner = Runner(app, SdkSettings.from_config(config, Path(tempfile.mkdtemp())), inspector)
-        result, *_ = await runner.run(stored.invocation(attempt.number, patience_s=10), recording)
-        printer.finish(json.loads(await load_value(TaskBlobs(recording), result)))
+        returned = await runner.run(stored.invocation(attempt.number, patience_s=10), recording)
+        printer.finish(json.loads(await load_value(TaskBlobs(recording), returned.result)))
     finally:
         await reader.call(cluster.close())
 

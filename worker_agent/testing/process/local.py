@@ -120,14 +120,17 @@ class LocalProcess:
         started_s = time.monotonic()
         patience_s = PATIENCE_S + self._running_s[invocation.task_id]
         invocation = invocation._replace(patience_s=patience_s)
-        result, changes, finish_reason = await self._runner.run(invocation, transport)
+        returned = await self._runner.run(invocation, transport)
         await asyncio.sleep(0)  # A lazy append may not have been served yet.
         is_batch = self._app.handlers[invocation.name].batch_size > 0
         if self._checks_replay and not is_batch:
             patience_s += time.monotonic() - started_s
             await check_replay(self._runner, invocation._replace(patience_s=patience_s), transport)
-        changes = await transport.prepare_commit(changes)
-        return HandlerResult(task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result, finish_reason=finish_reason), changes
+        changes = await transport.prepare_commit(returned.changes)
+        result = HandlerResult(
+            task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, returned.result, finish_reason=returned.finish_reason
+        )
+        return result, changes
 
     def _result_of_error(self, task_id: str, error: BaseException) -> HandlerResult:
         if isinstance(error, NeedsResident):
