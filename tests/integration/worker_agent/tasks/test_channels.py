@@ -264,10 +264,11 @@ async def test_webhook_sizes_and_failures(cluster: LocalCluster) -> None:
     assert json.loads(text)[1:] == ["succeeded", [1, 750_000]]
     assert (await deliver(w1, standard_request("/events", {"user": user, "text": "x" * 300_000})))[0] == 413
     status, text = await deliver(w1, standard_request("/events", "raise"))
-    log = cluster.process("w1").log.read_text()
     assert status == 500
-    assert "channels.py" in log
-    assert webhooks.SECRET not in text + log
+    # The gateway's process sends its log lines to the worker, so they can arrive after the reply.
+    log = cluster.process("w1").log
+    await asyncio.to_thread(wait_until, lambda: "channels.py" in log.read_text(), "the error is logged")
+    assert webhooks.SECRET not in text + log.read_text()
     process_ids = {cluster.client().tasks.submit("process_id").result(WAIT_S) for _ in range(6)}
     assert int((await deliver(w1, standard_request("/events", "process")))[1]) not in process_ids
     assert (await deliver(w1, standard_request("/events", "exit")))[0] == 503
