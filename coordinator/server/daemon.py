@@ -50,7 +50,7 @@ from coordinator.core.serving import MetricsContext, server_parts
 from coordinator.features.auth.access import guard
 from coordinator.features.auth.access.server import AccessService
 from coordinator.server.leader import LeaderDriver
-from coordinator.server.release_check import check_leaders, check_running_masters
+from coordinator.server.release_check import check_later_masters, check_running_masters
 from coordinator.server.rpc.base import ClusterParts
 from coordinator.server.rpc.batch import BatchServicer
 from coordinator.server.rpc.call_limits import AdmissionControl
@@ -199,7 +199,7 @@ class MasterDaemon:
             for work in (*own, *(run(self._master) for part in server_parts() for run in part.tasks)):
                 self._tasks.spawn(work)
             self._tasks.spawn(hand_off_while_slow(self._raft, self._channels))
-            self._tasks.spawn(check_leaders(self._master, self._channels))
+            self._tasks.spawn(check_later_masters(self._master, self._channels))
         except BaseException:
             await self._shut_down()
             raise

@@ -21,25 +21,26 @@ async def check_running_masters(config: ClusterConfig, self_id: str, credentials
     """Raise UpgradeRequired if another master answers and is too old. Call this before opening the data."""
     # The daemon's own channels would stay in their backoff after failing to reach a master that is about to start.
     channels = MasterChannels(lambda: config, credentials)
-    others = [other.id for other in config.masters if other.id != self_id]
     try:
-        problems = await asyncio.gather(*(_find_problem(other, channels) for other in others))
+        await _check_others(config, self_id, channels)
     finally:
         await channels.close()
-    for problem in problems:
-        if problem:
-            raise UpgradeRequired(problem)
 
 
-async def check_leaders(master: MasterContext, channels: MasterChannels) -> None:
-    """Raise UpgradeRequired if a master that is too old leads. It may have started after this one."""
+async def check_later_masters(master: MasterContext, channels: MasterChannels) -> None:
+    """Raise UpgradeRequired if a master that is too old has started after this one. Checks once there is a leader."""
     while True:
         await asyncio.sleep(POLL_S)
         if master.raft.state.cluster_version >= CLUSTER_VERSION_MIN:
             return
-        if master.leader_id in ("", master.self_id):
-            continue
-        if problem := await _find_problem(master.leader_id, channels):
+        if master.leader_id:
+            await _check_others(master.config, master.self_id, channels)
+
+
+async def _check_others(config: ClusterConfig, self_id: str, channels: MasterChannels) -> None:
+    others = [other.id for other in config.masters if other.id != self_id]
+    for problem in await asyncio.gather(*(_find_problem(other, channels) for other in others)):
+        if problem:
             raise UpgradeRequired(problem)
 
 

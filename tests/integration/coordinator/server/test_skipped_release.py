@@ -51,17 +51,19 @@ def test_only_a_stop_of_all_daemons_skips_a_release(tmp_path: Path, monkeypatch:
         assert ADVICE in last_words("m1")
         assert files_of_m1() == before
 
-        # A new worker leaves. Its registration also makes the log of m1 too short for it to lead.
-        cluster.start(["w1"])
-        assert ADVICE in last_words("w1")
+        # A new master that was there first neither leads old ones nor follows them. It may win the first election.
+        # The second time, a worker's registration has made its log too short for that.
+        for _ in range(2):
+            cluster.stop(["m2", "m3"])
+            cluster.start(["m1"])
+            wait_until(lambda: client.masters.get(cluster.config.masters[0].grpc_address), "m1 has started")
+            cluster.start(["m2", "m3"])
+            assert ADVICE in last_words("m1")
+            assert client.status().cluster_version == 1
 
-        # A new master that was there first does not follow an old one.
-        cluster.stop(["m2", "m3"])
-        cluster.start(["m1"])
-        wait_until(lambda: client.masters.get(cluster.config.masters[0].grpc_address), "m1 has started")
-        cluster.start(["m2", "m3"])
-        assert ADVICE in last_words("m1")
-        assert client.status().cluster_version == 1
+            # A new worker leaves.
+            cluster.start(["w1"])
+            assert ADVICE in last_words("w1")
 
         # After a stop of all, an old master that returns is the one to exit.
         cluster.stop(["m2", "m3"])
