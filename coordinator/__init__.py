@@ -2,7 +2,7 @@
 
 import os
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 # gRPC's fork handlers restart its threads in the child, which can abort it before rpc/forks.py explains the problem.
 # gRPC reads this variable when it is imported.

@@ -1,5 +1,5 @@
 apiVersion: v2
 name: fleet-coordinator
 description: Masters, stateful workers and autoscaled instances of a Fleet Coordinator cluster
-version: 0.2.0
+version: 0.3.0
 kubeVersion: ">=1.27.0-0"

@@ -5,8 +5,8 @@ The frames are those of link/frames.py. A message is [kind, call number, key, is
 reply. A *note* is a one-way call without a reply.
 
 Both ends validate what they receive against the declared types, so a message can only create a request from the
-receiver's list. After an upgrade in place, a running worker starts handler processes from the new code, so keep the
-format compatible.
+receiver's list. If a patch release is installed in place, a running worker starts handler processes from the new code,
+so keep the format compatible within a minor release.
 """
 
 from __future__ import annotations

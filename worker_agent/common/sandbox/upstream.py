@@ -8,6 +8,7 @@ import re
 import urllib.request
 from urllib.parse import SplitResult, unquote, urlsplit
 
+from coordinator.common.config.addresses import join_address
 from coordinator.common.model.errors import ConfigError
 from coordinator.common.model.hosts import Address
 
@@ -32,7 +33,7 @@ def find_upstream_proxy() -> SplitResult | None:
 
 async def open_tunnel(proxy: SplitResult, address: Address, port: int) -> Streams:
     """Connect through an HTTP proxy. It gets the address, because it could resolve the name differently."""
-    target = f"[{address}]:{port}" if address.version == 6 else f"{address}:{port}"
+    target = join_address(str(address), port)
     request = f"CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n"
     if proxy.username:
         credentials = unquote(f"{proxy.username}:{proxy.password or ''}")

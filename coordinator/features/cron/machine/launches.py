@@ -271,7 +271,7 @@ def _describe(launch: Launch) -> str:
 
 
 def _task_id(draft: Draft, launch: Launch, reported_id: str) -> str:
-    """Return the task id to store. All attempts of a launch share one task, and an older master would store none."""
+    """Return the task id to store. All attempts of a launch share one task, and cluster version 2 stores none."""
     return reported_id if reported_id and draft.cluster_version >= 3 else launch.task_id
 
 

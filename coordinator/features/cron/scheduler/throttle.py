@@ -54,6 +54,6 @@ class StartThrottle:
 
     def take_before(self, now: Monotonic, wall: WallMs, until_ms: WallMs) -> WallMs:
         """Reserve the next start time, or return `until_ms` without a reservation if that is earlier."""
-        if self._bucket.delay_s(now) > max(0, until_ms - wall) / 1_000:
+        if self._bucket.delay_s(now) > (until_ms - wall) / 1_000:
             return until_ms
         return self.take(now, wall)

@@ -1,6 +1,7 @@
 """The messages between a worker and its gateway process, which travel over a `RuntimeChannel`.
 
-After an upgrade in place, a running worker restarts a dead gateway from the new code. So keep the format compatible.
+If a patch release is installed in place, a running worker restarts a dead gateway from the new code. So keep the format
+compatible within a minor release.
 """
 
 from __future__ import annotations
