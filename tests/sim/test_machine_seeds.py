@@ -57,7 +57,7 @@ def any_operation(rng: random.Random, state: State) -> Operation:
             {"activate_node": worker},
             {rng.choice(["suspect_node", "expire_node"]): worker | {"loss": loss}},
             {"set_node_slow": worker | {"is_slow": rng.random() < 0.5}},
-            {rng.choice(["drain_node", "undrain_node", "undrain_node"]): {"node_id": name}},
+            {rng.choice(["drain_node", "undrain_node", "undrain_node", "remove_node"]): {"node_id": name}},
             {"start_move": moved},
             {rng.choice(["promote_replica", "cut_over", "remove_replica"]): move},
             {rng.choice(["finish_split_merge", "abort_move"]): move},

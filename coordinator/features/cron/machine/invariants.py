@@ -17,8 +17,9 @@ def validate(state: State) -> None:
         if launch.state is LaunchState.WAITING:
             assert not launch.worker, f"{launch.key} waits and has a worker"
             assert not launch.cancel_reason, f"{launch.key} waits although it was cancelled"
-        elif not launch.timeout_without_lease_s:  # Such an attempt is still open when its worker can be removed.
-            assert launch.state.has_ended or launch.worker in state.nodes, f"{launch.key} runs on an unknown worker"
+        else:
+            # The worker may be unknown: an attempt stays open from its worker's removal until the leader ends it.
+            assert launch.state.has_ended or launch.worker, f"{launch.key} runs on no worker"
         attempts = [attempt.attempt for attempt in launch.earlier_attempts]
         latest = launch.attempt if launch.state is LaunchState.WAITING else launch.attempt - 1
         # Attempts that were declined are left out.
