@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from worker_agent.cluster.storage.codec import (
@@ -78,9 +78,12 @@ class StoreReader:
             self._connection.execute("BEGIN")
         try:
             yield
-        finally:
-            with translate_errors(self._path):
-                self._connection.execute("COMMIT")
+        except BaseException:
+            with suppress(sqlite3.Error):  # After corruption this can fail too, which must not replace the first error.
+                self._connection.execute("ROLLBACK")
+            raise
+        with translate_errors(self._path):
+            self._connection.execute("COMMIT")
 
     @contextmanager
     def snapshot(self) -> Iterator[StoreReader]:

@@ -509,3 +509,25 @@ def test_power_cut_loses_no_record(tmp_path: Path) -> None:
             seen.add(position.applied)
     assert seen >= {before, last - 1}
     store.close()
+
+
+def test_a_transaction_passes_on_the_error_of_its_corrupt_read(tmp_path: Path) -> None:
+    """The caller's own error starts the repair, so the end of the transaction must not replace it."""
+    path = tmp_path / "shard"
+    with closing(filled(path)):
+        pass
+    with closing(open_store(path, *SHARD)) as store:
+        with path.open("r+b") as file:
+            file.seek(PAGE_BYTES)
+            file.write(b"\xff" * (path.stat().st_size - PAGE_BYTES))
+        reader = store.reader()
+
+        def read() -> None:
+            with reader.transaction():
+                try:
+                    reader.scan(USERS[-1], "", "", 9)
+                except CorruptData as error:
+                    raise LookupError("unreadable") from error
+
+        with pytest.raises(LookupError, match="unreadable"):
+            read()
