@@ -66,6 +66,8 @@ class Commits:
             self._check_next_children(attempt, changes)
             if len(changes.children) > CHECKED_CHILDREN_MAX:
                 return False
+        if changes.children:  # In the tick that stores them, so that several commits cannot pass on the same space.
+            self._tenants.check_bytes(attempt.tenant, validation.AWAITED_SIGNAL_SHARES)
         if changes.mutations or changes.schedules:
             verdict = attempt.tenant.evaluate_request(self._state_write(attempt, changes))
             if isinstance(verdict, Refuse):
@@ -114,7 +116,6 @@ class Commits:
         start = len(attempt.checked_children)
         requests = changes.children[start : start + CHECKED_CHILDREN_MAX]
         children = [self._permissions.complete_child(attempt, each) for each in requests]
-        self._tenants.check_bytes(attempt.tenant, validation.AWAITED_SIGNAL_SHARES)
         for child in children:
             if attempt.instance.is_stateless:  # An unknown name could be defined with cross_user=True later.
                 model.find_definition(context.catalog, child.submission.name)
