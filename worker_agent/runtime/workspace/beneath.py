@@ -12,10 +12,10 @@ import posixpath
 import re
 import stat
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Literal, NamedTuple
 
 from worker_agent.base.process.restrictions.paths import SYMLINKS_MAX
@@ -23,6 +23,8 @@ from worker_agent.common.sandbox.bubblewrap import WORKSPACE
 
 IS_POSIX = sys.platform != "win32"
 DEPTH_MAX = 100
+LEASE_S_MAX = 5.0
+"""How long an opening waits for a lease. We take them for an instant, but a starting child can keep one in its copy."""
 _FLAGS = sum(getattr(os, name, 0) for name in ("O_NOFOLLOW", "O_NONBLOCK", "O_BINARY"))
 _GONE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO, errno.EISDIR, errno.EINVAL)
 """The `errno` values that mean that a directory entry was removed, or changed its type, since it was listed."""
@@ -102,16 +104,23 @@ class Directory:
 
     def _open(self, name: str, flags: int, needed_mode: int) -> int:
         """Open an entry, even if a program has taken its owner's permissions away."""
-        attempt = partial(os.open, self.entry(name), flags | _FLAGS, 0o644, dir_fd=self.descriptor)
         try:
-            return attempt()
-        except BlockingIOError:  # Another thread has just asked whether it has a writer, which takes a lease.
-            return attempt()
+            return self._open_after_lease(name, flags)
         except PermissionError:
             mode = self.status(name).st_mode & 0o777 | needed_mode
             with suppress(NotImplementedError, ValueError):  # It has just become a link.
                 os.chmod(self.entry(name), mode, dir_fd=self.descriptor, follow_symlinks=not IS_POSIX)
-            return attempt()
+            return self._open_after_lease(name, flags)
+
+    def _open_after_lease(self, name: str, flags: int) -> int:
+        deadline_s = time.monotonic() + LEASE_S_MAX
+        while True:
+            try:
+                return os.open(self.entry(name), flags | _FLAGS, 0o644, dir_fd=self.descriptor)
+            except BlockingIOError:
+                if time.monotonic() >= deadline_s:
+                    raise
+                time.sleep(0.001)
 
 
 def check_regular(status: os.stat_result, name: str) -> None:

@@ -16,7 +16,6 @@ import os
 import stat
 import sys
 import threading
-import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -27,8 +26,6 @@ from worker_agent.runtime.workspace.beneath import Directory, check_regular
 
 BATCH_SIZE = 64
 """How many more descriptors are set aside before all are tried again. That may have to list those of the process."""
-LEASE_S_MAX = 5.0
-"""How long an opening waits for a lease. A child process that is starting can keep one alive with its copy."""
 
 type _FileId = tuple[int, int]
 """An inode and its device."""
@@ -78,7 +75,7 @@ def shared_file(directory: Directory, name: str, flags: int, *, has_leases: bool
     """
     is_writable = bool(flags & os.O_RDWR)
     idle = _take_idle(directory, name, is_writable) if _idle else None
-    descriptor, use = idle or _open_after_lease(directory, name, flags, has_leases)
+    descriptor, use = idle or _open(directory, name, flags, has_leases)
     try:
         yield descriptor
     finally:
@@ -108,17 +105,6 @@ def close_unshared() -> None:
                 del _idle[descriptor]
                 _descriptors.remove(descriptor)
         _kept_count = len(_idle)
-
-
-def _open_after_lease(directory: Directory, name: str, flags: int, has_leases: bool) -> tuple[int, _Use]:
-    deadline_s = time.monotonic() + LEASE_S_MAX
-    while True:
-        try:
-            return _open(directory, name, flags, has_leases)
-        except BlockingIOError:
-            if time.monotonic() >= deadline_s:
-                raise
-            time.sleep(0.001)
 
 
 def _open(directory: Directory, name: str, flags: int, has_leases: bool) -> tuple[int, _Use]:
