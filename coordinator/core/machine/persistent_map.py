@@ -23,7 +23,7 @@ None in place of the keys means that the dict is both current and sorted.
 _NO_KEYS: rpds.List[Any] = rpds.List()
 _ABSENT = object()
 _STALE_SHARE_MAX = 0.25
-"""A cache is dropped after this many changes for each of its rows, because it keeps replaced rows alive."""
+"""A cache is dropped once its changes number this share of its rows, because it keeps replaced rows alive."""
 
 
 class Map[Key, Value](Mapping[Key, Value]):

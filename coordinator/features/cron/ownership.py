@@ -71,7 +71,7 @@ class OwnershipControl:
             self._due = None
             return Reaction()
         if not self._shards_assigned:
-            self._shards_assigned = bool(state.shards) and all(shard.epoch for shard in state.shards.values())
+            self._shards_assigned = bool(state.shards) and state.shards.all_values(lambda shard: shard.epoch > 0)
         if self._due is None or not self._shards_assigned:
             return Reaction()
         if now < self._due:
