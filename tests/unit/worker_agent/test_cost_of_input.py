@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 
 import pytest
 from ag_ui.core import RunAgentInput
+from pydantic import TypeAdapter, ValidationError
 
 from coordinator.api import records
 from coordinator.api.v1.catalog_pb2 import TaskDefinition
@@ -60,7 +61,7 @@ from worker_agent.runtime.llm.dialect import CHAT
 from worker_agent.runtime.llm.messages import trim_history
 from worker_agent.sdk.caller_history import read_caller_history
 from worker_agent.sdk.threads import SHOWN_CHARS_MAX
-from worker_agent.tasks.gateway.bodies import VALUES_MAX, count_values
+from worker_agent.tasks.gateway.bodies import VALUES_MAX, count_values, first_error
 from worker_agent.tasks.gateway.calls import sockets
 from worker_agent.tasks.gateway.calls.dialogue import Dialogue
 from worker_agent.tasks.gateway.calls.speech import Utterance, count_heard
@@ -536,3 +537,10 @@ def test_each_confined_place_names_its_tests() -> None:
     """The table follows a file that moves."""
     tests = Path(__file__).parents[2]
     assert [path for path in CONFINED.values() if not (tests / path).exists()] == []
+
+
+def test_very_many_invalid_values_are_only_counted() -> None:
+    """Pydantic would describe all of them to return the first."""
+    with pytest.raises(ValidationError) as raised:
+        TypeAdapter(list[str]).validate_python([1] * 5_000)
+    assert first_error(raised.value, depth=2) == ("", "5000 values are invalid")

@@ -366,9 +366,10 @@ def test_a_body_with_very_many_values_is_refused_before_it_is_parsed(chats: Chat
     assert (response.status_code, "JSON values" in response.text) == (413, True)
 
 
-def test_very_many_invalid_values_are_only_counted(chats: Chats) -> None:
+def test_very_many_invalid_values_get_a_short_error(chats: Chats) -> None:
     response = chats.user().request("POST", "/v1/ag-ui/chat", json={"messages": [1] * 5_000})
-    assert (response.status_code, "values are invalid" in response.text) == (400, True)
+    assert response.status_code == 400
+    assert len(response.text) < 500
 
 
 def test_commas_in_a_message_are_not_values(chats: Chats) -> None:

@@ -375,5 +375,5 @@ async def test_invalid_configuration_fails_before_startup(tmp_path: Path) -> Non
         with pytest.raises(ConfigError, match="'m9' is not among the masters m1, m2, m3"):
             masters.make("m9")
         masters.masters = (replace(masters.masters[0], peer_address="nowhere"),)
-        with pytest.raises(ConfigError, match="not host:port"):
+        with pytest.raises(ConfigError, match="invalid address 'nowhere'; write host:port"):
             masters.make("m1")
