@@ -93,7 +93,7 @@ def test_an_opening_waits_for_a_lease_that_a_copy_of_the_descriptor_keeps_alive(
     descriptor = os.open(path, os.O_RDONLY)
     copies = [os.dup(descriptor)]
     assert kernel.close_under_lease(descriptor)
-    monkeypatch.setattr(descriptors, "time", SimpleNamespace(monotonic=int, sleep=lambda _: os.close(copies.pop())))
+    monkeypatch.setattr(beneath, "time", SimpleNamespace(monotonic=int, sleep=lambda _: os.close(copies.pop())))
     use(path)
     assert not copies
 
