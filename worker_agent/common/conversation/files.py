@@ -57,7 +57,7 @@ class InlineFile(NamedTuple):
     def content(self) -> bytes:
         """Return its bytes, or none if `data` is invalid."""
         try:
-            return base64.urlsafe_b64decode(self.data)  # This takes the standard alphabet too.
+            return base64.b64decode(self.data.replace("-", "+").replace("_", "/"))  # Frameworks use both alphabets.
         except ValueError:
             return b""
 
