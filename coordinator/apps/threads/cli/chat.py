@@ -124,8 +124,7 @@ def _resume(tasks: TasksClient, reader: ThreadReader) -> None:
     asked = approvals.pop() if approvals and sys.stdin.isatty() else None
     for approval in approvals:
         echo(event_text(approval, f"open {approval.id} "), err=True)
-    if approvals:
-        echo("answer with `clusterctl threads answer`", err=True)
+        echo(f"to approve, run: {reader.answer_command(approval.id)}", err=True)
     if asked:
         try:
             _TurnWatcher(tasks, tasks.handle(asked.turn), ReplyPrinter(), reader).run()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 import threading
 from collections.abc import Iterator, Sequence
@@ -35,6 +36,10 @@ class ThreadReader:
         self._drafts, self._message_id = Drafts(), ""
         self.typed_ahead: list[str] = []
         """Messages that were typed in place of an answer. `read_line` returns them first."""
+
+    def answer_command(self, approval_id: str) -> str:
+        """Return the shell command that answers yes to an approval."""
+        return shlex.join(["clusterctl", "threads", "answer", self._thread, approval_id, "true", "--user", self._user])
 
     def show_end(self) -> None:
         """Show the last events, if the thread exists."""

@@ -249,7 +249,9 @@ def test_a_script_uses_chat_and_the_threads_commands(chats: Chats, tmp_path: Pat
     for text in "user: [attached note.txt", "assistant: [call send {", "approval: Send ", "tool: done", "keeps waiting":
         assert text in notes
     (approval,) = json.loads(ctl(user, "threads", "show", "main", "-o", "json")[0])["approvals"]
-    assert f"open {approval['id']} approval: Send" in ctl(user, "chat", "echo")[1]
+    resumed = ctl(user, "chat", "echo")[1]
+    assert f"open {approval['id']} approval: Send" in resumed
+    assert f"run: clusterctl threads answer main {approval['id']} true --user " in resumed
     assert "needs an answer" in ctl(user, "threads", "list")[0]
     ctl(user, "threads", "answer", "main", approval["id"], "false")
     wait_until(lambda: "tool: denied" in ctl(user, "threads", "show", "main")[0], "the turn goes on")
