@@ -12,7 +12,7 @@ from coordinator.api.v1 import command_pb2
 ENTRY_COMMANDS_MAX = 200
 """The maximum number of commands that the leader packs into one Raft log entry.
 
-It is below the state machine's limit, because applying an entry blocks the event loop for about 70 us per command.
+It is below the state machine's limit, because applying an entry blocks the event loop for 70 to 160 us per command.
 Larger batches gain little: 200 commands already share one 0.1 ms append.
 """
 FRAMING_BYTES = 16

@@ -52,8 +52,8 @@ REQUEST_ID_LENGTH_MAX = 200
 BATCH_COMMANDS_MAX = 1_000
 """Maximum number of commands in one batch, which is one log entry.
 
-Applying an entry blocks the event loop. At 30 to 70 us per command, a full batch takes at most 70 ms, a quarter of the
-shortest election timeout.
+Applying an entry blocks the event loop. At 70 to 160 us per command, a full batch takes at most 160 ms, which is less
+than the shortest election timeout.
 """
 
 

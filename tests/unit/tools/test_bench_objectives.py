@@ -95,7 +95,7 @@ def test_both_runs_decide_the_verdicts_and_the_other_records_stay() -> None:
     page = page_of(*WHOLE, *HALVED)
     for text in (page, front_page_of(*WHOLE, *HALVED)):
         assert text.count("| Met: ") == 10
-        assert "**We missed 0 of the 5 objectives, and 0 with half the CPU time.**\n" in text
+        assert "**We missed 0 of the 5 objectives, and 0 of 5 with half the CPU time.**\n" in text
         assert "| Met: 100 instances ran tasks | Met: 50 instances ran tasks |" in text
         assert "from `tools/bench objectives` at commit bbbbbbbb.\nThey were measured on 2027-02-02" in text
     assert "p99, ms | **900** | **900** |" in page
@@ -110,22 +110,22 @@ def test_a_second_run_that_is_missing_is_not_shown() -> None:
 
 
 def test_fifty_instances_are_too_few_for_the_whole_machine() -> None:
-    assert "| **Not shown**: 50 instances ran tasks, but" in front_page_of(*run_of(is_halved=False, instances=50))
+    assert "| **Not shown**: 50 instances ran tasks; " in front_page_of(*run_of(is_halved=False, instances=50))
 
 
 def test_a_miss_of_the_second_run_gives_its_reason() -> None:
     late = result("not_in_time_percent", 4, load="other", during="settled")
     halved = run_of(is_halved=True, instances=50, extra={"compute": [late]})
     page = front_page_of(*WHOLE, *halved)
-    assert "| Met: the pools were 65 % busy | **Missed**: the pools were 65 % busy, but **4** % of the worst" in page
-    assert "We missed 0 of the 5 objectives, and 1 with half the CPU time." in page
+    assert "| Met: the pools were 65 % busy | **Missed**: the pools were 65 % busy; **4** % of the worst" in page
+    assert "We missed 0 of the 5 objectives, and 1 of 5 with half the CPU time." in page
 
 
 def test_a_fleet_that_does_not_recover_is_a_miss_with_that_reason() -> None:
     """No failed request would explain it."""
     stuck = result("not_completed", 1, phase="restart")
     page = front_page_of(*run_of(is_halved=False, instances=100, extra={"fleet": [stuck]}))
-    assert "**Missed**: 100 instances ran tasks, but the fleet did not recover in time from the restarts" in page
+    assert "**Missed**: 100 instances ran tasks; the fleet did not recover in time from the restarts" in page
 
 
 def test_every_commit_of_a_resumed_run_is_named() -> None:

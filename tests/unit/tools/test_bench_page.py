@@ -217,11 +217,11 @@ WITH_CRITICAL_WORK = [name for name in SCENARIOS if name not in ("burst", "short
         (dict.fromkeys(WITH_CRITICAL_WORK, 400), "Met: 400 ms in the worst scenario", 23),
         (
             {**dict.fromkeys(WITH_CRITICAL_WORK, 400), "nginx-retry": 501},
-            "**Missed**: within the target in 22 of 23 scenarios, but the worst took **501** ms",
+            "**Missed**: within the target in 22 of 23 scenarios; the worst took **501** ms",
             22,
         ),
         ({**dict.fromkeys(WITH_CRITICAL_WORK, 400), "ordinary-port": 900}, "Met: 400 ms in the worst scenario", 23),
-        ({"5": 400}, "**Not shown**: 400 ms in the worst scenario, but only 1 of the scenarios ran", 1),
+        ({"5": 400}, "**Not shown**: 400 ms in the worst scenario; only 1 of the scenarios ran", 1),
     ],
 )
 def test_the_response_time_must_hold_in_every_scenario(
@@ -250,10 +250,10 @@ def counters_with(*, ran_twice: int) -> list[Result]:
     ("requests", "bad", "counters", "beginning", "ending"),
     [
         (30_000, 3, counters_with(ran_twice=0), "Met: 99.99 % of 30,000 requests", "answered in time"),
-        (30_000, 4, counters_with(ran_twice=0), "**Missed**: **99.9867** %", "but **4** failed or were late"),
-        (30_000, 0, counters_with(ran_twice=1), "**Missed**: 100 %", "but **1** ran twice or were not stored"),
-        (30_000, 0, [], "**Not shown**: 100 %", "but the run ended before it checked what was stored"),
-        (2_000, 0, counters_with(ran_twice=0), "**Not shown**: 100 %", "but the objective needs 30,000"),
+        (30_000, 4, counters_with(ran_twice=0), "**Missed**: **99.9867** %", "; **4** failed or were late"),
+        (30_000, 0, counters_with(ran_twice=1), "**Missed**: 100 %", "; **1** ran twice or were not stored"),
+        (30_000, 0, [], "**Not shown**: 100 %", "; the run ended before it checked what was stored"),
+        (2_000, 0, counters_with(ran_twice=0), "**Not shown**: 100 %", "; the objective needs 30,000"),
     ],
 )
 def test_only_a_whole_run_meets_the_objective_of_availability(
@@ -271,7 +271,7 @@ def test_one_bad_request_of_our_client_misses_the_objective_of_availability() ->
     page = page_of(*availability_of("client", requests=30_000, bad_requests=1), *counters_with(ran_twice=0))
     result = result_of(page, "Availability")
     assert result.startswith("**Missed**: 99.9967 %")
-    assert result.endswith("but **1** of our client's failed or were late, where none may")
+    assert result.endswith("; **1** of our client's failed or were late, where none may")
 
 
 @pytest.mark.parametrize(("caller", "proxy"), [("nginx", "nginx"), ("traefik-stream", "Traefik")])
@@ -311,23 +311,23 @@ def rise_of(load: str, *, latency_s: float = 30, percent: float = 72, late_perce
         ),
         (
             rise_of("compute", latency_s=61, percent=52),
-            "**Missed**: within the target for 1 of 2 loads, but the worst took **61** s",
-            "**Missed**: the pools were **52** to 72 % busy, but that puts 1 of 4 outside the target",
+            "**Missed**: within the target for 1 of 2 loads; the worst took **61** s",
+            "**Missed**: the pools were **52** to 72 % busy; that puts 1 of 4 outside the target",
         ),
         (
             rise_of("compute", percent=81),
             "Met: enough instances served within 30 s",
-            "**Missed**: the pools were 72 to **81** % busy, but that puts 1 of 4 outside the target",
+            "**Missed**: the pools were 72 to **81** % busy; that puts 1 of 4 outside the target",
         ),
         (
             rise_of("compute", late_percent=2),
             "Met: enough instances served within 30 s",
-            "**Missed**: the pools were 72 % busy, but **2** % of the worst pool's requests were refused or late",
+            "**Missed**: the pools were 72 % busy; **2** % of the worst pool's requests were refused or late",
         ),
         (
             [],
             "**Not shown**: **No result**",
-            "**Not shown**: the pools were 72 % busy, but the load `compute` did not run",
+            "**Not shown**: the pools were 72 % busy; the load `compute` did not run",
         ),
     ],
 )
@@ -353,12 +353,12 @@ def test_the_chart_has_a_point_for_each_result() -> None:
         (
             100,
             {"steady": 0, "kills": 1, "restart": 0},
-            "| **Missed**: 100 instances ran tasks, but **1** of the requests failed |",
+            "| **Missed**: 100 instances ran tasks; **1** of the requests failed |",
         ),
         (
             99,
             {"steady": 0, "kills": 0, "restart": 0},
-            "| **Not shown**: 99 instances ran tasks, but the objective needs 100 |",
+            "| **Not shown**: 99 instances ran tasks; the objective needs 100 |",
         ),
         (100, {"steady": 0}, "kills and restarts | **Not shown**: **No result** |"),
     ],

@@ -47,7 +47,7 @@ class Finding(NamedTuple):
     def describe(self) -> str:
         """Return the verdict, what was measured, and the reasons for any verdict but the best."""
         reasons = join_words(self.misses or self.gaps)
-        return f"{self.verdict}: {self.measured}, but {reasons}" if reasons else f"{self.verdict}: {self.measured}"
+        return f"{self.verdict}: {self.measured}; {reasons}" if reasons else f"{self.verdict}: {self.measured}"
 
 
 _ABSENT = Finding(NO_RESULT)

@@ -38,7 +38,7 @@ def _summarize(firsts: Sequence[Finding], seconds: Sequence[Finding]) -> str:
     halved = Counter(each.verdict for each in seconds)
     summary = (
         f"**We missed {whole[Verdict.MISSED]} of the {len(OBJECTIVES)} objectives, "
-        f"and {halved[Verdict.MISSED]} with half the CPU time.**"
+        f"and {halved[Verdict.MISSED]} of {len(OBJECTIVES)} with half the CPU time.**"
     )
     if whole[Verdict.NOT_SHOWN] or halved[Verdict.NOT_SHOWN]:
         summary += ' "Not shown" means that a run was too small to meet the objective.'
